@@ -39,6 +39,14 @@ fn volume(cluster: &NamespacedCluster) -> Value {
     cluster.json(&["volume", "ls"])[0].clone()
 }
 
+/// A host that was killed may still count as down.
+fn begin_move(cluster: &NamespacedCluster, to: &str) {
+    cluster.wait("the hosts", || {
+        let moved = cluster.stack(&["volume", "move", "shop_rows", "--to", to, "--detach"]);
+        if moved.status.success() { Ok(()) } else { Err(text(&moved)) }
+    });
+}
+
 /// Waits until the data is copied, or the move is over.
 fn wait_for_copy(cluster: &NamespacedCluster) {
     cluster.wait("a copy", || {
@@ -93,10 +101,7 @@ fn a_volume_moves_with_its_task_whatever_is_killed() {
 
     // The source is killed in the middle, with its controller.
     let to = ["node1", "node2", "node3"].into_iter().find(|node| *node != at).expect("another host");
-    cluster.wait("the hosts", || {
-        let moved = cluster.stack(&["volume", "move", "shop_rows", "--to", to, "--detach"]);
-        if moved.status.success() { Ok(()) } else { Err(text(&moved)) }
-    });
+    begin_move(&cluster, to);
     wait_for_copy(&cluster);
     cluster.dev(&["kill", &at]);
     cluster.dev(&["restart", &at]);
@@ -107,7 +112,7 @@ fn a_volume_moves_with_its_task_whatever_is_killed() {
     let leader = leader.as_array().and_then(|nodes| nodes.iter().find(|node| node["leader"] == true)).cloned();
     let leader = leader.expect("a leader")["name"].as_str().expect("a name").to_owned();
     let next = ["node1", "node2", "node3"].into_iter().find(|node| *node != to).expect("another host");
-    cluster.stack_ok(&["volume", "move", "shop_rows", "--to", next, "--detach"]);
+    begin_move(&cluster, next);
     wait_for_copy(&cluster);
     let daemon = cluster.host(&leader).pid.expect("the daemon runs");
     nix::sys::signal::kill(nix::unistd::Pid::from_raw(daemon), nix::sys::signal::Signal::SIGKILL).expect("killed");
@@ -137,9 +142,18 @@ fn a_move_continues_after_a_crash_at_each_step() {
     for step in STEPS {
         std::fs::write(points.path().join("armed"), format!("{step} 1\n")).expect("armed");
         let to = ["node1", "node2", "node3"].into_iter().find(|node| *node != at).expect("another host");
-        cluster.stack_ok(&["volume", "move", "shop_rows", "--to", to, "--detach"]);
+        let mut is_accepted = false;
         let crashed = cluster.wait(&format!("a crash at {step}"), || {
-            cluster.hosts().into_iter().find(|host| host.pid.is_none()).ok_or("all daemons run")
+            if let Some(host) = cluster.hosts().into_iter().find(|host| host.pid.is_none()) {
+                return Ok(host);
+            }
+            if is_accepted {
+                return Err("all daemons run".to_owned());
+            }
+            // The crash may take the answer along, and the host of the last crash may still count as down.
+            let moved = cluster.stack(&["volume", "move", "shop_rows", "--to", to, "--detach"]);
+            is_accepted = moved.status.success();
+            Err(text(&moved))
         });
         std::fs::remove_file(points.path().join("armed")).expect("disarmed");
         cluster.dev(&["restart", &crashed.name, "--daemon"]);

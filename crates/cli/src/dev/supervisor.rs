@@ -15,6 +15,7 @@ use nix::errno::Errno;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
+use super::cgroups::wait_until;
 use super::plan::{Cluster, Host};
 use super::process::Identity;
 
@@ -139,9 +140,12 @@ fn answer(stream: &UnixStream, cluster: &Cluster, host: &Host, daemon: &Mutex<Da
 
 /// Starts the daemon unless it runs.
 fn start(cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<i32> {
+    // A killed daemon looks dead before its last thread ends. It holds its locks and ports until it can be reaped.
+    if !wait_until(|| lock(daemon).pid.is_none() || Identity::read(&daemon_file(host)).is_some()) {
+        return Err(io::Error::other("the former stackd does not end"));
+    }
     let mut daemon = lock(daemon);
-    // One that was killed just now may not be reaped yet.
-    if let Some(pid) = daemon.pid.filter(|_| Identity::read(&daemon_file(host)).is_some()) {
+    if let Some(pid) = daemon.pid {
         return Ok(pid);
     }
     let log = OpenOptions::new().create(true).append(true).open(daemon_log(host))?;
