@@ -233,7 +233,10 @@ fn control_groups() {
         assert_eq!(run(&served, &[], &format!("{make}; true")).await, "");
         let options = ["--memory", "32m", "--memory-swap", "48m", "--memory-reservation", "16m"];
         let soft = run(&served, &options, &group_file("memory/memory.soft_limit_in_bytes", "memory.low")).await;
-        assert_eq!(soft.trim(), "16777216");
+        // Some kernels discard a soft limit of version 1. The same write by hand shows that.
+        let by_hand = "f=/sys/fs/cgroup/memory/memory.soft_limit_in_bytes; \
+            if test -e $f; then echo 16777216 >$f && cat $f; else echo 16777216; fi";
+        assert_eq!(soft, run(&served, &["--security-opt", "writable-cgroups=true"], by_hand).await);
         let tail = run(&served, &["--memory", "32m"], "tail /dev/zero; echo survived; exit 0").await;
         assert_eq!(tail, "survived\n", "the shell outlives what it started");
         let killed = served.docker(&["run", "--name", "hungry", "--memory", "16m", "box:1", "tail", "/dev/zero"]).await;

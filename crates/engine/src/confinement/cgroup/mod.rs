@@ -140,6 +140,9 @@ pub fn make(plan: &Plan) -> Result<Vec<String>, CgroupError> {
     }
     for write in &plan.writes {
         match fs::write(&write.path, &write.text) {
+            Ok(()) if is_discarded(&write.path, &write.text) => {
+                notes.push("this kernel ignores memory reservations with version 1 control groups".to_owned());
+            }
             Ok(()) => {}
             Err(error) if write.optional && error.kind() == io::ErrorKind::NotFound => {
                 notes.push(format!("this kernel has no {}: that limit is not in force", write.path.display()));
@@ -150,6 +153,17 @@ pub fn make(plan: &Plan) -> Result<Vec<String>, CgroupError> {
         }
     }
     Ok(notes)
+}
+
+/// Some kernels accept a soft limit and keep none. Others round it down to whole pages.
+fn is_discarded(path: &Path, written: &str) -> bool {
+    let bytes = |text: &str| text.trim().parse::<u64>().ok();
+    path.ends_with("memory.soft_limit_in_bytes")
+        && fs::read_to_string(path)
+            .ok()
+            .and_then(|kept| bytes(&kept))
+            .zip(bytes(written))
+            .is_some_and(|(kept, written)| kept > written)
 }
 
 fn make_directory(path: &Path) -> Result<(), CgroupError> {
