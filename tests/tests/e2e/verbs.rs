@@ -296,7 +296,8 @@ volumes: {runs: {}}
     cluster.stack_ok(&["deploy", "--force", &file]);
     runs(4);
     assert_ne!(pid(), second);
-    let refused = cluster.stack(&["restart", "again/web.1"]);
-    assert_eq!(refused.status.code(), Some(2), "{}", text(&refused));
+    let third = pid();
+    cluster.stack_ok(&["restart", "again/web.1"]);
+    assert_ne!(pid(), third);
     cluster.down();
 }

@@ -220,14 +220,15 @@ async fn receive(
         let piece = piece.map(Into::into).map_err(|error| io::Error::other(chain(&error)));
         broken = piece.as_ref().err().map(ToString::to_string);
         // What reads it has enough, or has failed.
-        if sender.send(piece).await.is_err() {
+        if sender.send(piece).await.is_err() || broken.is_some() {
             break;
         }
     }
     drop(sender);
     let read = reading.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     match (broken, read) {
-        (Some(reason), _) => Err(Failure::new(ExitCode::Failed, format!("the copy broke off: {reason}"))),
+        (Some(reason), _) => Err(Failure::new(ExitCode::Unreachable, format!("the copy broke off: {reason}"))
+            .with_hint("the copy is incomplete; `stack ps` shows the state of the task and its host")),
         (None, Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         (None, read) => read.map_err(|error| Failure::new(ExitCode::Failed, chain(&error))),
     }

@@ -54,6 +54,10 @@ async fn print(client: &Client, query: &mut EventQuery, format: Format) -> Resul
     let mut chunks = client.stream(routes::EVENTS, &[], Some(&query.clone())).await?;
     let mut rest = Vec::new();
     while let Ok(Some(chunk)) = tokio::time::timeout(SILENCE, chunks.next()).await {
+        // A follower goes on with another controller.
+        if query.follow && chunk.is_err() {
+            break;
+        }
         rest.extend_from_slice(&chunk?);
         while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
             let line: Vec<u8> = rest.drain(..=end).collect();

@@ -1,6 +1,6 @@
 //! The streams of a process in a task, connected to those of this command.
 
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Read as _};
 use std::os::fd::AsFd;
 
 use nix::sys::signal::Signal;
@@ -9,7 +9,7 @@ use stack_api::client::Conversation;
 use stack_api::tasks::detach_keys::DetachKeys;
 use stack_api::tasks::frames::PIECE;
 use stack_api::tasks::{Ended, Frame, WindowSize};
-use tokio::io::{AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc::Sender;
 
@@ -87,7 +87,6 @@ pub fn check_terminal(tty: bool, input: bool) -> Result<(), Failure> {
 /// Ends this command as the process ended. The exit codes of processes are more than those of [`ExitCode`].
 pub fn exit(session: &Session, code: i32) -> ! {
     session.learn();
-    // The thread that reads standard input may wait for a key: nothing else would end it.
     std::process::exit(code)
 }
 
@@ -101,7 +100,9 @@ pub async fn connect(conversation: Conversation, wanted: Wanted) -> Result<i32, 
     }
     let signalled = follow_signals(sender.clone(), wanted.signals && !is_terminal)?;
     if wanted.input {
-        tokio::spawn(send_input(file(std::io::stdin())?, sender, wanted.keys.filter(|_| is_terminal)));
+        // Not a thread of the runtime, which would wait for the next key before this command ends.
+        let keys = wanted.keys.filter(|_| is_terminal);
+        std::thread::Builder::new().spawn(move || send_input(&sender, keys))?;
     }
     let (mut output, mut error) = (file(std::io::stdout())?, file(std::io::stderr())?);
     let receiving = async {
@@ -162,9 +163,9 @@ async fn write(to: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> Result<(), F
     })
 }
 
-async fn send_input(mut input: tokio::fs::File, to: Sender<Frame>, mut keys: Option<DetachKeys>) {
+fn send_input(to: &Sender<Frame>, mut keys: Option<DetachKeys>) {
     let mut buffer = vec![0; PIECE];
-    while let Ok(length @ 1..) = input.read(&mut buffer).await {
+    while let Ok(length @ 1..) = std::io::stdin().read(&mut buffer) {
         let (bytes, leaves) = match &mut keys {
             Some(keys) => keys.filter(&buffer[..length]),
             None => (buffer[..length].to_vec(), false),
@@ -172,12 +173,12 @@ async fn send_input(mut input: tokio::fs::File, to: Sender<Frame>, mut keys: Opt
         let frame = (!bytes.is_empty()).then(|| Frame::Input(bytes.into()));
         for frame in frame.into_iter().chain(leaves.then_some(Frame::Detach)) {
             // The process has ended.
-            if to.send(frame).await.is_err() {
+            if to.blocking_send(frame).is_err() {
                 return;
             }
         }
     }
-    let _ = to.send(Frame::EndOfInput).await;
+    let _ = to.blocking_send(Frame::EndOfInput);
 }
 
 fn follow_size(to: Sender<Frame>) -> Result<(), Failure> {
