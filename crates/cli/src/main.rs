@@ -6,6 +6,7 @@ mod commands;
 mod context;
 mod dev;
 mod failure;
+mod habits;
 mod origin;
 mod output;
 mod progress;
@@ -24,7 +25,15 @@ use stack_model::FileKind;
 
 fn main() -> std::process::ExitCode {
     stack_program::look_up_names_alone();
-    let arguments = Arguments::parse();
+    let arguments = match Arguments::try_parse() {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            let words: Vec<String> = std::env::args_os().map(|word| word.to_string_lossy().into_owned()).collect();
+            let Some(failure) = habits::failure(&error, &words, &Arguments::command()) else { error.exit() };
+            output::failure(&failure);
+            return std::process::ExitCode::from(failure.code as u8);
+        }
+    };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {

@@ -185,7 +185,10 @@ impl Known {
         };
         let failure = Failure::new(ExitCode::NotFound, format!("there is no {what} `{text}`"));
         let stacks = self.stacks.iter().map(ToString::to_string);
-        let services = self.services.iter().flat_map(|key| [key.to_string(), key.service.to_string()]);
+        let services = self
+            .services
+            .iter()
+            .flat_map(|key| [key.to_string(), key.service.to_string(), format!("{}_{}", key.stack, key.service)]);
         let replicas = self.tasks.iter().flat_map(|task| {
             let name = task_name(task);
             [format!("{}/{name}", task.service.stack), name]
