@@ -11,6 +11,7 @@ use stack_engine::network::PortBinding;
 use stack_engine::selinux::{Relabel, SelinuxOptions};
 use stack_model::limits::{BlockLimitKind, FineLimits};
 use stack_model::spec::{self, MountSource, PublishMode};
+use stack_model::swarm::{NAMESPACE, OWN_NAME, service_name};
 use stack_model::{AssignedNetwork, AssignedTask, NodeId, Placeholders, Slot, TaskId};
 
 use crate::files;
@@ -33,9 +34,16 @@ pub struct TaskHost<'a> {
 }
 
 /// The task as the placeholders in its specification name it.
-const fn placeholders<'a>(task: TaskId, assigned: &'a AssignedTask, place: TaskHost<'a>) -> Placeholders<'a> {
+fn placeholders<'a>(task: TaskId, assigned: &'a AssignedTask, place: TaskHost<'a>) -> Placeholders<'a> {
     let AssignedTask { service, slot, .. } = assigned;
-    Placeholders { task, service, slot: *slot, node: place.node, node_name: place.node_name }
+    Placeholders {
+        task,
+        service,
+        labels: &assigned.spec.container.labels,
+        slot: *slot,
+        node: place.node,
+        node_name: place.node_name,
+    }
 }
 
 /// A text with the placeholders of a task filled in.
@@ -203,23 +211,24 @@ fn own_labels(task: TaskId, assigned: &AssignedTask) -> BTreeMap<String, String>
 }
 
 /// The labels that containers of Docker Swarm have. Programs on the host find the service of a container by them.
-fn swarm_labels(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> [(&'static str, String); 6] {
-    const SERVICE: &str = "com.docker.swarm.service.name";
+fn swarm_labels(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> Vec<(&'static str, String)> {
     let key = &assigned.service;
-    let given = assigned.spec.container.labels.get(SERVICE);
-    let service = given.cloned().unwrap_or_else(|| format!("{}_{}", key.stack, key.service));
+    let given = assigned.spec.container.labels.get(OWN_NAME);
+    let service = service_name(key, &assigned.spec.container.labels);
     let slot = match assigned.slot {
         Slot::Replica(number) => number.to_string(),
         Slot::Node(node) => node.to_string(),
     };
-    [
+    let labels = [
         ("com.docker.swarm.node.id", place.node.to_string()),
         ("com.docker.swarm.service.id", key.docker_id()),
         ("com.docker.swarm.task", String::new()),
         ("com.docker.swarm.task.id", task.to_string()),
         ("com.docker.swarm.task.name", format!("{service}.{slot}.{task}")),
-        (SERVICE, service),
-    ]
+        ("com.docker.swarm.service.name", service),
+    ];
+    // A service with a name of its own is in no stack for Docker's clients.
+    labels.into_iter().chain(given.is_none().then(|| (NAMESPACE, key.stack.to_string()))).collect()
 }
 
 /// Secrets and configs, each as a mount of its own.

@@ -15,7 +15,7 @@ use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, AssignmentResponse, CopiesNews, CopiesRequest, CopiesResponse, GuestsRequest,
     GuestsResponse, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesQuestion, ImagesRequest, LeavingRequest,
     Life, NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse, RegistryAnswer, RegistryQuestion,
-    RegistryRequest,
+    RegistryRequest, RoleRequest, RoleResponse, Seat,
 };
 use stack_api::views::NetworkView;
 use stack_api::{Client, ClientError, ErrorCode};
@@ -124,6 +124,8 @@ pub struct Session {
     known_since: OnceLock<Instant>,
     /// When a leader of an older version was met.
     older_leader: Mutex<Option<Instant>>,
+    /// The node's place among the controllers, by the last heartbeat.
+    seat: watch::Sender<Option<Seat>>,
 }
 
 impl Session {
@@ -158,6 +160,7 @@ impl Session {
             admitted: watch::Sender::new(true),
             known_since: OnceLock::new(),
             older_leader: Mutex::default(),
+            seat: watch::Sender::new(None),
         }
     }
 
@@ -170,6 +173,21 @@ impl Session {
         let left: Result<serde::de::IgnoredAny, _> =
             self.call(routes::NODE_LEAVE, None::<&()>, Some(&request), CALL_TIMEOUT).await;
         left.map(|_| ())
+    }
+
+    /// Waits until the leader names another seat than this one.
+    pub async fn other_seat(&self, own: Seat) {
+        // The sender lives as long as the session.
+        let _ = self.seat.subscribe().wait_for(|seat| seat.is_some_and(|seat| seat != own)).await;
+    }
+
+    /// Asks for a certificate for the role that the cluster gives this host.
+    ///
+    /// # Errors
+    /// Its former controller is still needed, or no leader answers.
+    pub async fn ask_for_role(&self, certificate_request: String) -> Result<RoleResponse, ClientError> {
+        let request = RoleRequest { node: self.config.node, certificate_request };
+        self.call(routes::NODE_ROLE, None::<&()>, Some(&request), CALL_TIMEOUT).await
     }
 
     /// Lets the agent end all tasks and networks of this host. Assignments that come later have no effect.
@@ -297,6 +315,7 @@ impl Session {
                     failures = 0;
                     pause = FIRST_PAUSE;
                     self.keys.acknowledge(response.keys_in_force);
+                    self.seat.send_if_modified(|seat| std::mem::replace(seat, response.seat) != response.seat);
                     self.config.twin.set(response.twin);
                     self.learn(&response.controllers);
                     if with_older && request.life.is_some() {

@@ -181,6 +181,9 @@ pub struct UpdateNodeRequest {
     #[serde(default)]
     #[schema(value_type = Object)]
     pub labels: BTreeMap<String, Option<String>>,
+    /// `Version.Index` of the Docker API: refused if the node's settings changed since.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub expected_revision: Option<u64>,
 }
 
 /// `PUT /v1/registries/{registry}`.

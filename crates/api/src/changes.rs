@@ -1,10 +1,10 @@
 //! Bodies of the routes that change running services, and of the history of stacks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_model::event::Event;
-use stack_model::{RequestId, ServiceKey, ServiceName, Timestamp};
+use stack_model::{NodeRole, RequestId, ServiceKey, ServiceName, StackSpec, Timestamp};
 use utoipa::{IntoParams, OpenApi, ToSchema};
 
 /// `POST /v1/stop` and `POST /v1/start`.
@@ -14,6 +14,43 @@ pub struct ServicesRequest {
     /// `stack/service`, each.
     #[schema(value_type = Vec<String>)]
     pub services: BTreeSet<ServiceKey>,
+}
+
+/// `PATCH /v1/stacks/{stack}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct EditStackRequest {
+    /// The whole stack afterwards. Images with a digest keep it.
+    #[schema(value_type = Object)]
+    pub spec: StackSpec,
+    /// The revision of the stack that `spec` is based on; 0: it must not exist.
+    pub expected_revision: u64,
+    /// The only service that is made, changed or removed.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub service: Option<ServiceName>,
+    /// Replace its tasks even if they stay the same.
+    #[serde(default)]
+    pub force: bool,
+}
+
+/// `PUT /v1/nodes/{node}/role`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SetRoleRequest {
+    /// `controller` or `worker`.
+    #[schema(value_type = String)]
+    pub role: NodeRole,
+}
+
+/// `PATCH /v1/secrets/{name}` and `PATCH /v1/configs/{name}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct LabelFileRequest {
+    /// All labels.
+    pub labels: BTreeMap<String, String>,
+    /// `Version.Index` of the Docker API: refused if the labels changed since.
+    pub expected_revision: u64,
 }
 
 /// `POST /v1/stacks/{stack}/rollback`.
@@ -95,6 +132,9 @@ pub struct EventView(pub Event);
 
 #[derive(OpenApi)]
 #[openapi(components(schemas(
+    EditStackRequest,
+    SetRoleRequest,
+    LabelFileRequest,
     EventView,
     JobView,
     RollbackRequest,

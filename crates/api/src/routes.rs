@@ -100,6 +100,7 @@ routes! { GENERAL:
     NODES = "GET" "/v1/nodes" Operator None => Some("NodeView[]"), "All nodes";
     NODE = "GET" "/v1/nodes/{node}" Operator None => Some("NodeView"), "One node, by name or id";
     UPDATE_NODE = "PATCH" "/v1/nodes/{node}" Operator Some("UpdateNodeRequest") => Some("NodeView"), "Drain, activate or label a node";
+    SET_ROLE = "PUT" "/v1/nodes/{node}/role" Operator Some("SetRoleRequest") => Some("Written"), "Promote or demote a node";
     REMOVE_NODE = "DELETE" "/v1/nodes/{node}" Operator None => Some("Written"), "Remove a node from the cluster";
     NODE_IMAGES = "GET" "/v1/nodes/{node}/images" Operator None => Some("ImageView[]"), "The images of one host";
     NODE_IMAGE_LOAD = "POST" "/v1/nodes/{node}/images/load" Operator None => Some("ImageView[]"), "Load an archive on one host";
@@ -144,12 +145,15 @@ routes! { GENERAL:
     SECRETS = "GET" "/v1/secrets" Operator None => Some("FileView[]"), "All secrets, without their content";
     SECRET = "GET" "/v1/secrets/{name}" Operator None => Some("FileView"), "One secret, without its content";
     CREATE_SECRET = "POST" "/v1/secrets/{name}" Operator Some("CreateFileRequest") => Some("Written"), "Make a secret by hand";
+    LABEL_SECRET = "PATCH" "/v1/secrets/{name}" Operator Some("LabelFileRequest") => Some("Written"), "Set the labels of a secret that was made by hand";
     REMOVE_SECRET = "DELETE" "/v1/secrets/{name}" Operator None => Some("Written"), "Remove a secret that was made by hand";
     CONFIGS = "GET" "/v1/configs" Operator None => Some("FileView[]"), "All configs";
     CONFIG = "GET" "/v1/configs/{name}" Operator None => Some("FileView"), "One config";
     CREATE_CONFIG = "POST" "/v1/configs/{name}" Operator Some("CreateFileRequest") => Some("Written"), "Make a config by hand";
+    LABEL_CONFIG = "PATCH" "/v1/configs/{name}" Operator Some("LabelFileRequest") => Some("Written"), "Set the labels of a config that was made by hand";
     REMOVE_CONFIG = "DELETE" "/v1/configs/{name}" Operator None => Some("Written"), "Remove a config that was made by hand";
     NODE_REGISTER = "POST" "/v1/node/register" Node None => None, "Registration of a node";
+    NODE_ROLE = "POST" "/v1/node/role" Node None => None, "A node gets the certificate for its new role";
     NODE_LEAVE = "POST" "/v1/node/leave" Node None => None, "A node ends its membership";
     NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" Node None => None, "A node is alive";
     NODE_ASSIGNMENT = "GET" "/v1/node/assignment" Node None => None, "The assignment of a node, when it changes";

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 use stack_model::{
-    Assignment, Digest, GuestAnswer, GuestWishes, ManifestSummary, NetworkDocument, NodeDescription, NodeId,
+    Assignment, Digest, GuestAnswer, GuestWishes, ManifestSummary, NetworkDocument, NodeDescription, NodeId, NodeRole,
 };
 
 /// One start of a host's daemon. Two hosts of one identity, as a copied disk makes them, are told apart by it.
@@ -80,6 +80,39 @@ pub struct HeartbeatResponse {
     /// Another host that speaks with this node's identity, and is refused. Only for who says which life speaks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub twin: Option<SocketAddr>,
+    /// The node's place among the controllers. Only for nodes that can change their role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub seat: Option<Seat>,
+}
+
+/// The place of a node among the controllers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Seat {
+    /// Its id in Raft. `None`: it is a worker.
+    pub raft_id: Option<u64>,
+}
+
+/// `POST /v1/node/role`. Served by the leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RoleRequest {
+    /// Checked against the certificate.
+    pub node: NodeId,
+    /// A certificate signing request, PEM.
+    pub certificate_request: String,
+}
+
+/// The role of a node, confirmed by a majority.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RoleResponse {
+    /// The role.
+    pub role: NodeRole,
+    /// Its place in Raft.
+    pub seat: Seat,
+    /// For this role, PEM.
+    pub certificate: String,
 }
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]

@@ -157,7 +157,22 @@ pub enum NodeCommand {
         #[arg(short, long)]
         wait: bool,
     },
-    /// Allow new tasks on a drained node
+    /// Place no new tasks on a node; its tasks stay
+    Pause {
+        /// Name or id
+        node: String,
+    },
+    /// Make a worker a controller; its tasks continue
+    Promote {
+        /// Name or id
+        node: String,
+    },
+    /// Make a controller a worker; its tasks continue
+    Demote {
+        /// Name or id
+        node: String,
+    },
+    /// Allow new tasks on a drained or paused node
     Activate {
         /// Name or id
         node: String,

@@ -77,7 +77,7 @@ async fn measure(store: &Store, clients: usize, span: Duration) {
                     // As large as a small service's spec.
                     let value = format!("{:0>480}", times.len());
                     let labels = [(format!("client{client}"), Some(value))].into();
-                    let command = Command::UpdateNode { id: node, availability: None, labels };
+                    let command = Command::UpdateNode { id: node, availability: None, labels, expected_revision: None };
                     let before = Instant::now();
                     store.propose(&command).await.unwrap();
                     times.push(before.elapsed());

@@ -365,7 +365,10 @@ pub async fn join_cluster(state_directory: &Path, target: &JoinTarget) -> Result
 }
 
 /// Removes what an attempt that was not finished left. A host without an identity was never a member with these.
-pub(crate) fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
+///
+/// # Errors
+/// When a directory cannot be removed.
+pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state_directory)?;
     for entry in std::fs::read_dir(state_directory)? {

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use ipnet::IpNet;
 use serde_json::Value;
 use stack_api::TaskLog;
@@ -15,7 +16,6 @@ use stack_api::bodies::LogQuery;
 use stack_api::routes::Route;
 use stack_model::{NodeId, TaskId};
 use stack_planner::State;
-use tokio::sync::watch;
 
 /// What this host is in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,8 +146,11 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The state of the cluster, with all that was acknowledged before. Only asked on a controller.
     fn look(&self) -> BoxFuture<'_, Result<Sight, ClusterError>>;
 
-    /// All states from now on. None: this host is no controller.
-    fn news(&self) -> BoxFuture<'_, Option<watch::Receiver<Arc<State>>>>;
+    /// The last state that this controller knows. Needs no majority.
+    fn glance(&self) -> BoxFuture<'_, Result<Sight, ClusterError>>;
+
+    /// The states of this host's controller, whenever it has one, until the daemon ends.
+    fn states(&self) -> BoxStream<'static, Arc<State>>;
 
     /// Asks the cluster's own API.
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Value, ClusterError>>;
@@ -190,8 +193,12 @@ impl Cluster for NoCluster {
         none("it has no state")
     }
 
-    fn news(&self) -> BoxFuture<'_, Option<watch::Receiver<Arc<State>>>> {
-        std::future::ready(None).boxed()
+    fn glance(&self) -> BoxFuture<'_, Result<Sight, ClusterError>> {
+        self.look()
+    }
+
+    fn states(&self) -> BoxStream<'static, Arc<State>> {
+        Box::pin(futures::stream::empty())
     }
 
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Value, ClusterError>> {

@@ -66,6 +66,8 @@ struct Daemon {
     info: Arc<DaemonInfo>,
     cluster: Arc<dyn Cluster>,
     answers: routes::Answers,
+    departed: routes::Departed,
+    journal: routes::Journal,
 }
 
 /// The API over an engine, for a local socket that only administrators may open: whoever can speak to it commands the host.
@@ -79,7 +81,9 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
         builder,
         buildkit,
         info: Arc::new(daemon),
+        journal: routes::Journal::follow(cluster.states()),
         cluster,
+        departed: routes::Departed::default(),
         answers: routes::Answers::default(),
     });
     Router::new().fallback(move |request: Request| {

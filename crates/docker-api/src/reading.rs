@@ -15,16 +15,22 @@ pub struct ReadOnly;
 
 /// Whether a request changes nothing, and tells no file of a container. `path` may begin with a version.
 fn is_read(method: &Method, path: &str) -> bool {
+    // The API itself refuses a version that it does not have.
     let Ok((_, path)) = negotiate(path) else { return true };
     let parts: Vec<&str> = path.split('/').collect();
-    let tells = matches!(
+    // A list of permitted routes: a new route, or another spelling of a path, is refused.
+    let is_listed = matches!(
         parts.as_slice(),
-        ["", "containers", _, "archive" | "export" | "attach", ..]
-            | ["", "images", "get"]
-            | ["", "images", .., "get"]
-            | ["", "swarm", "unlockkey"]
+        ["", "_ping" | "version" | "info" | "events" | "swarm"]
+            | ["", "system", "df"]
+            | ["", "containers" | "images", "json"]
+            | ["", "containers", _, "json" | "logs" | "stats" | "top" | "changes"]
+            | ["", "images", _, .., "json" | "history"]
+            | ["", "volumes" | "networks" | "nodes" | "services" | "tasks" | "secrets" | "configs"]
+            | ["", "volumes" | "networks" | "nodes" | "services" | "tasks" | "secrets" | "configs", _]
+            | ["", "services" | "tasks", _, "logs"]
     );
-    (method == Method::GET || method == Method::HEAD) && !tells
+    (method == Method::GET || method == Method::HEAD) && is_listed
 }
 
 /// The same API without changes.
@@ -51,9 +57,9 @@ mod tests {
 
     #[test]
     fn only_reads_pass() {
-        for path in ["/_ping", "/v1.41/containers/json", "/services", "/v1.51/containers/a/json", "/events", "/v9/x"] {
+        for path in ["/_ping", "/v1.41/containers/json", "/services", "/v1.51/containers/a/json", "/events"] {
             assert!(is_read(&Method::GET, path), "{path}");
-            assert!(!is_read(&Method::POST, path) || path == "/v9/x", "{path}");
+            assert!(!is_read(&Method::POST, path), "{path}");
         }
         for path in [
             "/containers/a/archive",
@@ -62,6 +68,10 @@ mod tests {
             "/images/get",
             "/v1.41/images/team/app:1/get",
             "/swarm/unlockkey",
+            "/images/app/%67et",
+            "/images/app%2Fget",
+            "/images/search",
+            "/distribution/app/json",
         ] {
             assert!(!is_read(&Method::GET, path), "{path}");
         }

@@ -23,6 +23,7 @@ mod networking;
 mod opening;
 mod paths;
 mod shipping;
+mod socket_mounts;
 mod streams;
 mod supervision;
 mod telling;

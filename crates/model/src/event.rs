@@ -152,6 +152,12 @@ pub enum NodeAction {
     Down,
     /// Its tasks are moved away.
     Drained,
+    /// It keeps its tasks and takes no new ones.
+    Paused,
+    /// It is a controller now.
+    Promoted,
+    /// It is a worker now.
+    Demoted,
     /// It takes tasks again.
     Activated,
     /// It has other labels.
@@ -206,6 +212,9 @@ impl fmt::Display for NodeAction {
             Self::Ready => "is ready",
             Self::Down => "is down",
             Self::Drained => "drained",
+            Self::Paused => "paused",
+            Self::Promoted => "promoted",
+            Self::Demoted => "demoted",
             Self::Activated => "activated",
             Self::Labeled => "has other labels",
             Self::Removed => "removed",

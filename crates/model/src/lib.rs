@@ -16,6 +16,8 @@ pub mod placeholders;
 pub mod report;
 pub mod schedule;
 pub mod spec;
+mod stamp;
+pub mod swarm;
 pub mod task;
 pub mod time;
 
@@ -36,5 +38,6 @@ pub use spec::{ContainerSpec, ServiceSpec, StackSpec};
 pub use stack_oci::{
     Digest, Hasher, Health, ManifestSummary, Platform, Reference, registry_name, registry_of, signature,
 };
+pub use stamp::Stamp;
 pub use task::{Phase, Slot, Task, TaskSpec};
 pub use time::{Milliseconds, Timestamp};

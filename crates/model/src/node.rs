@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::NodeId;
 use crate::name::RequestId;
+use crate::stamp::Stamp;
 use crate::time::Timestamp;
 
 /// What a node may do in the cluster.
@@ -38,8 +39,22 @@ pub enum Availability {
     /// Takes tasks.
     #[default]
     Active,
+    /// Takes no new tasks; those that it has stay.
+    Pause,
     /// Takes no new tasks; those that it has are moved away.
     Drain,
+}
+
+impl Availability {
+    /// As people write it.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Active => "active",
+            Self::Pause => "pause",
+            Self::Drain => "drain",
+        }
+    }
 }
 
 /// Whether the leader hears from a node. Written by the leader's liveness watch.
@@ -71,6 +86,10 @@ pub const LEAVES: u32 = 6;
 pub const OPENS_TASKS: u32 = 7;
 /// The first one whose controllers know jobs and keep the history of stacks.
 pub const RUNS_JOBS: u32 = 7;
+/// The first one whose controllers change single services, pause nodes and label files.
+pub const EDITS: u32 = 7;
+/// The first one whose nodes change their role.
+pub const CHANGES_ROLES: u32 = 7;
 /// The [`NodeDescription::protocol`] of this release.
 pub const PROTOCOL: u32 = 7;
 
@@ -144,7 +163,7 @@ pub struct Node {
     pub name: String,
     /// Where its `stackd` listens. Data, not identity: it may change.
     pub address: SocketAddr,
-    /// Fixed at join.
+    /// Chosen at join. The user can change it, and the host follows.
     pub role: NodeRole,
     /// Written by the user.
     #[serde(default)]
@@ -167,6 +186,9 @@ pub struct Node {
     pub encryption_since: u64,
     /// When it joined.
     pub joined_at: Timestamp,
+    /// The last change of its role, availability or labels.
+    #[serde(default, skip_serializing_if = "Stamp::is_unknown")]
+    pub stamp: Stamp,
     /// The user's request that last changed its availability.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,

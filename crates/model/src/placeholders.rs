@@ -1,5 +1,8 @@
 //! Pure. Docker's service templates, such as `{{.Node.Hostname}}` and `{{.Task.Slot}}`, filled in for each task.
 
+use std::collections::BTreeMap;
+
+use crate::swarm::service_name;
 use crate::{NodeId, ServiceKey, Slot, TaskId};
 
 /// A task, as the placeholders in its specification may name it.
@@ -9,6 +12,8 @@ pub struct Placeholders<'a> {
     pub task: TaskId,
     /// Whose replica it is.
     pub service: &'a ServiceKey,
+    /// The labels of its container.
+    pub labels: &'a BTreeMap<String, String>,
     /// The slot.
     pub slot: Slot,
     /// Where it runs.
@@ -43,17 +48,17 @@ impl Placeholders<'_> {
     /// What the task's container is called on its host: `shop_web.1.` and the task's id.
     #[must_use]
     pub fn task_name(&self) -> String {
-        let (ServiceKey { stack, service }, task) = (self.service, self.task);
+        let (service, task) = (service_name(self.service, self.labels), self.task);
         match self.slot {
-            Slot::Replica(number) => format!("{stack}_{service}.{number}.{task}"),
-            Slot::Node(_) => format!("{stack}_{service}.{task}"),
+            Slot::Replica(number) => format!("{service}.{number}.{task}"),
+            Slot::Node(_) => format!("{service}.{task}"),
         }
     }
 
     fn value(&self, name: &str) -> Option<String> {
         let key = self.service;
         Some(match name {
-            ".Service.Name" => format!("{}_{}", key.stack, key.service),
+            ".Service.Name" => service_name(key, self.labels),
             ".Service.ID" => key.to_string(),
             // The label by which Docker's own deployer tells the name of the stack.
             r#"index .Service.Labels "com.docker.stack.namespace""# => key.stack.to_string(),
@@ -77,6 +82,7 @@ mod tests {
         let placeholders = Placeholders {
             task: TaskId::from_bits(1),
             service: &service,
+            labels: &BTreeMap::new(),
             slot: Slot::Replica(3),
             node: NodeId::from_bits(2),
             node_name: "alpha",

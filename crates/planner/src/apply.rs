@@ -3,11 +3,12 @@
 mod announcements;
 mod nodes;
 mod stacks;
+pub(crate) mod stamps;
 mod tasks;
 
 use serde::{Deserialize, Serialize};
 use stack_model::node::MOVES_VOLUMES;
-use stack_model::{NodeRole, Origin, ProposalId, RequestId, TaskId, Timestamp};
+use stack_model::{Contents, NodeRole, Origin, ProposalId, RequestId, TaskId, Timestamp};
 
 use crate::command::Command;
 use crate::moves::VolumeChange;
@@ -15,9 +16,9 @@ use crate::rejected::Rejected;
 use crate::state::State;
 use crate::{files, guests, images, moves, networks, restart, volumes};
 use announcements::announce;
-use nodes::{add_node, remove_node};
+use nodes::{add_node, remove_node, set_role};
+use stacks::{Scope, put_stack, remove_stack, scale};
 pub(crate) use stacks::{can_roll_back, go_round_together};
-use stacks::{put_stack, remove_stack, scale};
 pub use tasks::is_news;
 use tasks::{Loads, commit, lose, take_report};
 
@@ -73,6 +74,7 @@ pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applie
     let outcome = carry_out(state, entry, command);
     if outcome.is_ok() {
         announce(&before, state);
+        stamps::record(&before, state);
     }
     let Some(proposal) = proposal else { return outcome };
     state.answers.remember(proposal, state.time, outcome.clone());
@@ -102,8 +104,16 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
             Ok(changed(state))
         }
         Command::PutStack { spec, expected_revision, contents } => {
-            put_stack(state, *spec, expected_revision, contents, &entry)
+            put_stack(state, *spec, expected_revision, contents, &Scope::Stack, &entry)
         }
+        Command::EditStack { spec, expected_revision, service, force } => put_stack(
+            state,
+            *spec,
+            Some(expected_revision),
+            Contents::new(),
+            &Scope::Service { service, force },
+            &entry,
+        ),
         Command::RemoveStack { stack } => remove_stack(state, &stack, entry.request.as_ref()),
         Command::Restart { services, before } => restart::restart(state, &services, before, entry.request.as_ref()),
         Command::Scale { replicas } => scale(state, &replicas, &entry),
@@ -128,8 +138,12 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
             }
             Ok(changed(state))
         }
-        Command::UpdateNode { id, availability, labels } => {
+        Command::SetRole { id, raft_id } => set_role(state, id, raft_id),
+        Command::UpdateNode { id, availability, labels, expected_revision } => {
             let node = state.nodes.get_mut(&id).ok_or(Rejected::UnknownNode { node: id })?;
+            if expected_revision.is_some_and(|expected| expected != node.stamp.revision) {
+                return Err(Rejected::OutOfSequence { what: format!("node `{}`", node.name) });
+            }
             if let Some(availability) = availability {
                 node.availability = availability;
                 node.request = entry.request;
@@ -239,6 +253,10 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         }
         Command::CreateFile { kind, name, labels, id, content } => {
             files::create(state, kind, name, labels, id, content)?;
+            Ok(changed(state))
+        }
+        Command::LabelFile { kind, name, labels, expected_revision } => {
+            files::label(state, kind, &name, labels, expected_revision)?;
             Ok(changed(state))
         }
         Command::RemoveFile { kind, name } => {

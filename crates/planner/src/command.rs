@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::spec::{NetworkSpec, StackSpec};
 use stack_model::{
     Availability, Content, ContentId, Contents, Digest, FileKind, GuestWishes, NodeDescription, NodeId, NodeRole,
-    Readiness, RegistryCredential, Report, ServiceKey, Slot, StackName, TaskId, Timestamp,
+    Readiness, RegistryCredential, Report, ServiceKey, ServiceName, Slot, StackName, TaskId, Timestamp,
 };
 
 use crate::guests::Said;
@@ -73,6 +73,17 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         contents: Contents,
     },
+    /// One service of a stack is made, changed or removed. The others stay as they run, also if they are stopped or rolled back.
+    EditStack {
+        /// The whole stack afterwards. Every image has its digest.
+        spec: Box<StackSpec>,
+        /// The revision of the stack that `spec` is based on; 0: it must not exist.
+        expected_revision: u64,
+        /// The service. `None`: only parts change that no service uses.
+        service: Option<ServiceName>,
+        /// Its tasks are replaced even if they stay the same.
+        force: bool,
+    },
     /// A stack ends, with all that it has but its volumes.
     RemoveStack {
         /// Name of the stack.
@@ -102,7 +113,7 @@ pub enum Command {
     AddNode {
         /// Drawn by the host.
         id: NodeId,
-        /// Fixed from now on.
+        /// A member keeps its role.
         role: NodeRole,
         /// Where its `stackd` listens.
         address: SocketAddr,
@@ -128,6 +139,16 @@ pub enum Command {
         availability: Option<Availability>,
         /// `Some`: set; `None`: removed.
         labels: BTreeMap<String, Option<String>>,
+        /// The stamp that the change is based on. `None`: any.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        expected_revision: Option<u64>,
+    },
+    /// A worker becomes a controller, or a controller a worker.
+    SetRole {
+        /// Id of the node.
+        id: NodeId,
+        /// Its new id in Raft. `None`: it becomes a worker.
+        raft_id: Option<u64>,
     },
     /// The leader's liveness watch saw nodes come or go.
     SetReadiness {
@@ -256,6 +277,17 @@ pub enum Command {
         /// What it holds.
         content: Content,
     },
+    /// A secret or config that was made by hand gets other labels.
+    LabelFile {
+        /// Its kind.
+        kind: FileKind,
+        /// Its name.
+        name: String,
+        /// All labels.
+        labels: BTreeMap<String, String>,
+        /// The stamp that the change is based on.
+        expected_revision: u64,
+    },
     /// A secret or config that was made by hand is removed.
     RemoveFile {
         /// Its kind.
@@ -285,6 +317,9 @@ impl Command {
             Self::Initialize { .. } => "initialize",
             Self::RotateToken { .. } => "rotate_token",
             Self::PutStack { .. } => "put_stack",
+            Self::EditStack { .. } => "edit_stack",
+            Self::SetRole { .. } => "set_role",
+            Self::LabelFile { .. } => "label_file",
             Self::RemoveStack { .. } => "remove_stack",
             Self::Scale { .. } => "scale",
             Self::Restart { .. } => "restart",

@@ -1,12 +1,13 @@
 //! Pure. The differences between two states, as events. Equal parts of the states are not read, so the cost depends on the number
 //! of differences.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 use stack_model::event::{Action, Event, EventKind, NodeAction, UpdateProgress};
-use stack_model::{Availability, Node, Readiness, ServiceKey, Task};
+use stack_model::{Availability, Node, NodeRole, Readiness, ServiceKey, Task};
 
 use crate::state::{Service, Stack, State, StoredFile, UpdateState};
 
@@ -44,6 +45,41 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
         }
     }
     kinds.into_iter().map(|kind| Event { revision: after.revision, time: after.time, kind }).collect()
+}
+
+/// The services whose specification, status, addresses or tasks may differ between two states. `None`: any of them.
+#[must_use]
+pub fn touched_services(before: &State, after: &State) -> Option<BTreeSet<ServiceKey>> {
+    for item in before.nodes.diff(&after.nodes) {
+        let DiffItem::Update { old: (_, old), new: (_, new) } = item else { return None };
+        if *new != (Node { networks_applied: new.networks_applied, ..old.clone() }) {
+            return None;
+        }
+    }
+    let mut touched: BTreeSet<ServiceKey> = changed_keys(&before.services, &after.services).cloned().collect();
+    for item in before.networks.diff(&after.networks) {
+        let DiffItem::Update { old: (_, old), new: (_, new) } = item else { return None };
+        if (old.id, &old.spec, &old.stack) != (new.id, &new.spec, &new.stack) {
+            return None;
+        }
+        touched.extend(changed_keys(&old.services, &new.services).cloned());
+    }
+    let tasks =
+        changed_keys(&before.tasks, &after.tasks).filter_map(|id| after.tasks.get(id).or_else(|| before.tasks.get(id)));
+    touched.extend(tasks.map(|task| task.service.clone()));
+    // Without a record, a service has the times of its stack.
+    let stacks: BTreeSet<_> = changed_keys(&before.stacks, &after.stacks).collect();
+    let unrecorded =
+        after.services.iter().filter(|(key, service)| service.record.is_none() && stacks.contains(&key.stack));
+    touched.extend(unrecorded.map(|(key, _)| key.clone()));
+    Some(touched)
+}
+
+fn changed_keys<'a, Key: Ord + Clone, Value: PartialEq + Clone>(
+    before: &'a OrdMap<Key, Value>,
+    after: &'a OrdMap<Key, Value>,
+) -> impl Iterator<Item = &'a Key> {
+    changes(before, after, |_, _| Some(Action::Updated)).map(|(key, _)| key)
 }
 
 /// The keys of two maps that differ. `change` judges a value that both have.
@@ -135,8 +171,20 @@ fn nodes(before: &State, after: &State, kinds: &mut Vec<EventKind>) {
                     tell(new, if is_ready { NodeAction::Ready } else { NodeAction::Down });
                 }
                 if old.availability != new.availability {
-                    let is_active = new.availability == Availability::Active;
-                    tell(new, if is_active { NodeAction::Activated } else { NodeAction::Drained });
+                    tell(
+                        new,
+                        match new.availability {
+                            Availability::Active => NodeAction::Activated,
+                            Availability::Pause => NodeAction::Paused,
+                            Availability::Drain => NodeAction::Drained,
+                        },
+                    );
+                }
+                if old.role != new.role {
+                    tell(
+                        new,
+                        if new.role == NodeRole::Controller { NodeAction::Promoted } else { NodeAction::Demoted },
+                    );
                 }
                 if old.labels != new.labels {
                     tell(new, NodeAction::Labeled);

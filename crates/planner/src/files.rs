@@ -5,10 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use stack_model::node::EDITS;
+use stack_model::swarm::NAMESPACE;
 use stack_model::{
     Content, ContentId, Contents, FileKind, ServiceKey, ServiceSpec, StackName, StackSpec, TaskFile, TaskSpec,
 };
 
+use crate::apply::stamps;
 use crate::history;
 use crate::rejected::Rejected;
 use crate::state::{State, StoredFile};
@@ -105,10 +108,43 @@ pub(crate) fn create(
     if state.files(kind).contains_key(&name) {
         return Err(Rejected::FileExists { kind, name });
     }
-    let created_at = state.time;
+    let (created_at, stamp) = (state.time, stamps::present(state));
     state.contents.insert(id.clone(), content);
-    state.files_mut(kind).insert(name, StoredFile { content: id, labels, created_at });
+    state.files_mut(kind).insert(name, StoredFile { content: id, labels, created_at, stamp });
     Ok(())
+}
+
+pub(crate) fn label(
+    state: &mut State,
+    kind: FileKind,
+    name: &str,
+    labels: BTreeMap<String, String>,
+    expected_revision: u64,
+) -> Result<(), Rejected> {
+    let stamp = stamps::present(state);
+    let file = state.files_mut(kind).get_mut(name);
+    let file = file.ok_or_else(|| Rejected::UnknownStoredFile { kind, name: name.to_owned() })?;
+    if file.stamp.revision != expected_revision {
+        return Err(Rejected::OutOfSequence { what: format!("{kind} `{name}`") });
+    }
+    (file.labels, file.stamp) = (labels, stamp);
+    Ok(())
+}
+
+/// `docker stack deploy` makes the files of a stack by hand. Those that the stack now brings itself replace them, unless another
+/// stack uses them.
+pub(crate) fn adopt(state: &mut State, stack: &StackName) {
+    let present = state.stacks.get(stack).filter(|_| state.controllers_know(EDITS));
+    let Some(spec) = present.map(|present| present.spec.clone()) else { return };
+    for kind in KINDS {
+        for (key, file) in spec.files(kind).iter().filter(|(_, file)| !file.external) {
+            let name = full_name(stack, file.name.as_ref(), key);
+            let owner = state.files(kind).get(&name).and_then(|file| file.labels.get(NAMESPACE));
+            if owner.is_some_and(|owner| owner == stack.as_str()) && users(state, kind, &name).next().is_none() {
+                state.files_mut(kind).remove(&name);
+            }
+        }
+    }
 }
 
 pub(crate) fn remove(state: &mut State, kind: FileKind, name: &str) -> Result<(), Rejected> {

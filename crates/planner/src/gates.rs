@@ -21,7 +21,7 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
     if service.stopped {
         return if dependency.optional { None } else { waiting("to be started again") };
     }
-    let slots = wanted_slots(state, service).into_iter().filter(|slot| !is_away(state, *slot));
+    let slots = wanted_slots(state, &other, service).into_iter().filter(|slot| !is_away(state, *slot));
     let reached = |slot: Slot| {
         let mut tasks = state.tasks_of(&other).filter(|task| task.slot == slot && is_current(service, task));
         tasks.any(|task| has_reached(state, task, dependency.condition))

@@ -479,7 +479,7 @@ pub(crate) fn forget_node(state: &mut State, node: NodeId) {
 
 /// Whether a host can be asked to keep copies.
 fn takes(node: &stack_model::Node) -> bool {
-    node.availability == Availability::Active && node.description.protocol >= stack_model::node::KEEPS_IMAGES
+    node.availability != Availability::Drain && node.description.protocol >= stack_model::node::KEEPS_IMAGES
 }
 
 /// The number of copies that an image can have now, at most `copies`.

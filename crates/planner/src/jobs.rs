@@ -41,7 +41,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         // A new version replaces what runs at once.
         needs.update = Some(None);
     }
-    let wanted = wanted_slots(state, service);
+    let wanted = wanted_slots(state, key, service);
     for (slot, tasks) in &tasks_by_slot(state, key, &wanted) {
         if wanted.contains(slot) {
             forget_history(service, tasks, &mut needs);
@@ -81,7 +81,7 @@ fn stand<'a>(
     };
     if let Some(task) = keep {
         let fits = |node: &stack_model::Node| {
-            node.availability == Availability::Active && schedule::matches_constraints(node, &service.spec)
+            node.availability != Availability::Drain && schedule::matches_constraints(node, &service.spec)
         };
         if is_down(task.node) {
             let bound = volumes::bound(state, key, service, slot).filter(|(node, _)| *node == task.node);

@@ -44,5 +44,6 @@ pub use network_document::network_document;
 pub use networks::{Network, is_acknowledgement_awaited};
 pub use plan::{Ids, plan};
 pub use rejected::Rejected;
+pub use rollout::{HISTORY, is_current};
 pub use state::{ControllerMember, Service, Stack, State, StoredFile, Unplaced, Update, UpdateState};
 pub use status::{ServiceStatus, service_status};

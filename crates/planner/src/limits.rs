@@ -34,11 +34,11 @@ const LONGEST_DESCRIPTION: u64 = 64 * 1024;
 /// The limit that it breaks.
 pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
     match command {
-        Command::PutStack { spec, .. } => stack(state, spec),
+        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => stack(state, spec),
         Command::Scale { replicas } => scale(state, replicas),
         Command::UpdateNode { id, labels, .. } => node_labels(state, *id, labels),
         Command::AddNode { description, .. } | Command::DescribeNode { description, .. } => describes(description),
-        Command::CreateFile { labels, .. } => {
+        Command::CreateFile { labels, .. } | Command::LabelFile { labels, .. } => {
             labels.iter().try_for_each(|(key, value)| label(key, value))?;
             count(labels.len())
         }
@@ -73,6 +73,7 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
         | Command::Restart { .. }
         | Command::SetStopped { .. }
         | Command::SetReadiness { .. }
+        | Command::SetRole { .. }
         | Command::RemoveNode { .. }
         | Command::Report { .. }
         | Command::AcknowledgeNetworks { .. }

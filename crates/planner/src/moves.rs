@@ -164,7 +164,7 @@ pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key:
         return Vec::new();
     }
     let is_done = |slot: &Slot| service.spec.mode.is_job() && jobs::has_succeeded(state, key, service, *slot);
-    let wanted = wanted_slots(state, service).into_iter().filter(|slot| !is_done(slot));
+    let wanted = wanted_slots(state, key, service).into_iter().filter(|slot| !is_done(slot));
     let slots: BTreeMap<Slot, _> = wanted.filter_map(|slot| Some((slot, moving(state, service, slot)?))).collect();
     if slots.is_empty() {
         return Vec::new();
@@ -314,8 +314,13 @@ fn begin(state: &mut State, name: &str, to: NodeId) -> Result<bool, Rejected> {
         let reason = format!("{} is down: start it, or restore a backup on another host", node_name(state, from));
         return refused(reason);
     }
-    if target.readiness == Readiness::Down || target.availability == Availability::Drain {
-        let trouble = if target.readiness == Readiness::Down { "down" } else { "drained" };
+    let trouble = match (target.readiness, target.availability) {
+        (Readiness::Down, _) => Some("down"),
+        (Readiness::Ready, Availability::Drain) => Some("drained"),
+        (Readiness::Ready, Availability::Pause) => Some("paused"),
+        (Readiness::Ready, Availability::Active) => None,
+    };
+    if let Some(trouble) = trouble {
         return refused(format!("{} is {trouble}", target.name));
     }
     let together = together(state, name);

@@ -24,7 +24,14 @@ fn endpoint_state(state: &State, task: &Task) -> EndpointState {
 fn own_name(state: &State, id: TaskId, task: &Task) -> Option<String> {
     let template = task.spec.container.hostname.as_ref().filter(|hostname| hostname.contains("{{"))?;
     let node_name = &state.nodes.get(&task.node)?.name;
-    let placeholders = Placeholders { task: id, service: &task.service, slot: task.slot, node: task.node, node_name };
+    let placeholders = Placeholders {
+        task: id,
+        service: &task.service,
+        labels: &task.spec.container.labels,
+        slot: task.slot,
+        node: task.node,
+        node_name,
+    };
     Some(placeholders.fill(template)).filter(|name| !name.contains("{{"))
 }
 

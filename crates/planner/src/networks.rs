@@ -11,9 +11,11 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
+use stack_model::node::EDITS;
 use stack_model::spec::{
     NetworkAttachment, NetworkMode, NetworkSpec, PublishMode, PublishedPort, ServiceSpec, StackSpec,
 };
+use stack_model::swarm::NAMESPACE;
 use stack_model::{AssignedNetwork, Node, NodeId, Readiness, ServiceKey, StackName, Task, TaskId, TaskSpec};
 
 use crate::encryption;
@@ -235,6 +237,14 @@ pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<OrdMap<Stri
                 return Err(Rejected::NoExternalNetwork { network: name });
             }
             continue;
+        }
+        // `docker stack deploy` makes the networks of a stack by hand.
+        if let Some(present) = networks.get_mut(&name)
+            && present.stack.is_none()
+            && present.spec.labels.get(NAMESPACE).is_some_and(|owner| owner == stack.name.as_str())
+            && state.controllers_know(EDITS)
+        {
+            present.stack = Some(stack.name.clone());
         }
         if let Some(present) = networks.get(&name)
             && present.stack.as_ref() != Some(&stack.name)

@@ -11,6 +11,18 @@ use stack_model::{FileKind, NodeId, Origin, ServiceKey, ServiceName, StackName};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rejected {
+    /// Another change came first.
+    #[error("update out of sequence: {what} was changed since it was read")]
+    OutOfSequence {
+        /// The object, for people.
+        what: String,
+    },
+    /// A cluster needs a controller.
+    #[error("`{name}` is the last controller: promote another node first")]
+    LastController {
+        /// Name of the node.
+        name: String,
+    },
     /// The cluster was already made.
     #[error("the cluster is already initialized")]
     AlreadyInitialized,

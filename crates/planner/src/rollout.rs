@@ -18,7 +18,7 @@ use crate::state::{Service, State, Update, UpdateState};
 use crate::volumes;
 
 /// How many ended tasks of a slot are kept, with their logs.
-const HISTORY: usize = 5;
+pub const HISTORY: usize = 5;
 /// The first pause before a rejected task is tried again; it doubles to [`REJECTED_PAUSE_MOST`].
 const REJECTED_PAUSE: Milliseconds = Milliseconds::from_seconds(1);
 const REJECTED_PAUSE_MOST: Milliseconds = Milliseconds::from_seconds(60);
@@ -121,7 +121,8 @@ pub(crate) fn prepares(state: &State, node: NodeId) -> bool {
 }
 
 /// A task that runs what the service wants, by content: a spec that was put back counts. A job runs again for each version.
-pub(crate) fn is_current(service: &Service, task: &Task) -> bool {
+#[must_use]
+pub fn is_current(service: &Service, task: &Task) -> bool {
     if service.spec.mode.is_job() {
         return task.spec_version == service.version;
     }
@@ -131,7 +132,7 @@ pub(crate) fn is_current(service: &Service, task: &Task) -> bool {
 }
 
 /// The slots that the service should fill: for a global service, the nodes that may run it.
-pub(crate) fn wanted_slots(state: &State, service: &Service) -> BTreeSet<Slot> {
+pub(crate) fn wanted_slots(state: &State, key: &ServiceKey, service: &Service) -> BTreeSet<Slot> {
     if service.removing || service.stopped {
         return BTreeSet::new();
     }
@@ -140,7 +141,13 @@ pub(crate) fn wanted_slots(state: &State, service: &Service) -> BTreeSet<Slot> {
         None => state
             .nodes
             .values()
-            .filter(|node| node.availability == Availability::Active)
+            .filter(|node| match node.availability {
+                Availability::Active => true,
+                Availability::Pause => {
+                    state.tasks_in(key, Slot::Node(node.id)).any(|task| task.desired == DesiredState::Running)
+                }
+                Availability::Drain => false,
+            })
             .filter(|node| schedule::matches_constraints(node, &service.spec))
             .map(|node| Slot::Node(node.id))
             .collect(),
@@ -188,7 +195,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         return jobs::needs(state, key, service, now);
     }
     let mut needs = Needs::default();
-    let wanted = wanted_slots(state, service);
+    let wanted = wanted_slots(state, key, service);
     let slots = tasks_by_slot(state, key, &wanted);
 
     let failure = judge_rollout(state, key, service, wanted.len(), now, &mut needs);
@@ -307,7 +314,7 @@ fn stand<'a>(
     let is_down = |node: NodeId| state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down);
     let fits = |task: &Task| {
         state.nodes.get(&task.node).is_some_and(|node| {
-            node.availability == Availability::Active && schedule::matches_constraints(node, &service.spec)
+            node.availability != Availability::Drain && schedule::matches_constraints(node, &service.spec)
         })
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();

@@ -16,6 +16,7 @@ use crate::state::State;
 pub(crate) enum Refusal {
     Down,
     Drained,
+    Paused,
     Constraint(String),
     Cpu(u64),
     Memory(u64),
@@ -37,6 +38,7 @@ impl Refusal {
         match self {
             Self::Down => format!("{} down", verb("is", "are")),
             Self::Drained => format!("{} drained", verb("is", "are")),
+            Self::Paused => format!("{} paused", verb("is", "are")),
             Self::Constraint(constraint) => format!("{} not match `{constraint}`", verb("does", "do")),
             Self::Cpu(millis) => format!("{} {} free CPUs", verb("lacks", "lack"), Cpus(*millis)),
             Self::Memory(bytes) => format!("{} {} of free memory", verb("lacks", "lack"), Bytes(*bytes)),
@@ -171,8 +173,10 @@ pub(crate) fn refusal(state: &State, node: &Node, load: &Load, wanted: Wanted<'_
     if node.readiness == Readiness::Down {
         return Some(Refusal::Down);
     }
-    if node.availability == Availability::Drain {
-        return Some(Refusal::Drained);
+    match node.availability {
+        Availability::Active => {}
+        Availability::Pause => return Some(Refusal::Paused),
+        Availability::Drain => return Some(Refusal::Drained),
     }
     if let Some(constraint) = service.placement.constraints.iter().find(|constraint| !matches(node, constraint)) {
         let operator = if constraint.equal { "==" } else { "!=" };

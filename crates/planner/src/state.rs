@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use stack_model::spec::{ServiceSpec, StackSpec};
 use stack_model::{
     Content, ContentId, Draining, FileKind, Milliseconds, Node, NodeId, Origin, RegistryCredential, RequestId,
-    ServiceKey, Slot, StackName, Task, TaskId, TaskSpec, Timestamp, registry_name, registry_of,
+    ServiceKey, Slot, StackName, Stamp, Task, TaskId, TaskSpec, Timestamp, registry_name, registry_of,
 };
 
 use crate::answers::Answers;
@@ -73,6 +73,8 @@ pub struct State {
     tasks_of_node: OrdMap<NodeId, OrdSet<TaskId>>,
     /// Index over `tasks`.
     draining: OrdSet<TaskId>,
+    /// Index over `services`, by [`ServiceKey::docker_id`].
+    pub(crate) service_ids: OrdMap<String, ServiceKey>,
 }
 
 /// A secret or config that was made by hand.
@@ -84,6 +86,9 @@ pub struct StoredFile {
     pub labels: BTreeMap<String, String>,
     /// When that was.
     pub created_at: Timestamp,
+    /// The last change of its labels.
+    #[serde(default, skip_serializing_if = "Stamp::is_unknown")]
+    pub stamp: Stamp,
 }
 
 /// A controller, as Raft knows it.
@@ -144,6 +149,24 @@ pub struct Service {
     pub request: Option<RequestId>,
     /// Slots that no node can take now, and why. Written by the leader's plan.
     pub unplaced: Option<Unplaced>,
+    /// Its last change. `None`: an earlier release made that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub record: Option<ServiceRecord>,
+}
+
+/// The last change of a service, for clients. No plan depends on it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct ServiceRecord {
+    /// The first deploy of the service.
+    pub created_at: Timestamp,
+    /// The change, also one that replaced no task.
+    pub stamp: Stamp,
+    /// The specification before a change that replaced no task, such as scaling. For other changes see [`Service::previous`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub former: Option<Arc<ServiceSpec>>,
+    /// Start and end of its rollout, after the end.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollout: Option<(Timestamp, Timestamp)>,
 }
 
 /// The rollout of a changed spec.
@@ -236,6 +259,12 @@ impl State {
     pub fn controllers_know(&self, protocol: u32) -> bool {
         let knows = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.description.protocol >= protocol);
         self.controllers.keys().all(knows)
+    }
+
+    /// The services whose [`ServiceKey::docker_id`] starts with a text.
+    pub fn services_by_id<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a ServiceKey, &'a Service)> {
+        let ids = self.service_ids.range(prefix.to_owned()..).take_while(move |(id, _)| id.starts_with(prefix));
+        ids.filter_map(|(_, key)| self.services.get_key_value(key))
     }
 
     /// The tasks of one service, in the order of their slots and ids.
@@ -348,6 +377,7 @@ impl From<StoredState> for State {
             nodes: stored.nodes.into_iter().map(|node| (node.id, node)).collect(),
             controllers: stored.controllers,
             stacks: stored.stacks,
+            service_ids: stored.services.keys().map(|key| (key.docker_id(), key.clone())).collect(),
             services: stored.services,
             generations: stored.generations,
             registry_credentials: stored.registry_credentials,

@@ -32,7 +32,7 @@ pub fn service_status(state: &State, key: &ServiceKey) -> Option<ServiceStatus> 
 fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatus {
     let is_down = |node| state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down);
     // A node that is down is not waited for: a global service has its task there when the node is back.
-    let mut wanted = wanted_slots(state, service);
+    let mut wanted = wanted_slots(state, key, service);
     wanted.retain(|slot| !matches!(slot, Slot::Node(node) if is_down(*node)));
     let mut status = ServiceStatus {
         desired: u32::try_from(wanted.len()).unwrap_or(u32::MAX),

@@ -34,6 +34,7 @@ use stack_docker_api::{DaemonInfo, DockerListener};
 use stack_engine::encryption::Tunnels;
 use stack_engine::overlay::OverlayConfig;
 use stack_engine::{ContainersConfig, Engine, EngineConfig};
+use stack_model::swarm::USUAL_SOCKETS;
 use stack_model::{Contents, Readiness, Timestamp};
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
@@ -70,6 +71,9 @@ const DOCKER_SOCKET: &str = "docker.sock";
 /// The same without changes, for programs that only look.
 const READ_ONLY_SOCKET: &str = "docker-read-only.sock";
 
+/// Requests of Docker clients may finish in this time after the stop. `swarm leave` causes one itself.
+const LAST_ANSWERS: Duration = Duration::from_millis(500);
+
 /// One host's daemon.
 pub struct Daemon {
     /// What it was told.
@@ -87,6 +91,8 @@ pub struct Daemon {
     /// Whether it has its place in the cluster yet.
     pub standing: watch::Sender<Standing>,
     member: Mutex<Option<Member>>,
+    /// Changes when the controller of this host starts or stops.
+    pub controller_changes: watch::Sender<()>,
     /// What the agent of a member remembers.
     ledger: Mutex<Option<SharedLedger>>,
     /// Ends everything.
@@ -158,6 +164,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         known: OnceLock::new(),
         standing: watch::Sender::new(Standing::Starting),
         member: Mutex::new(None),
+        controller_changes: watch::Sender::new(()),
         ledger: Mutex::new(None),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),
@@ -297,10 +304,15 @@ impl Daemon {
             let stop = self.stop.clone();
             let fatal = self.fatal.clone();
             self.tasks.spawn(async move {
-                let ended = stop.clone().cancelled_owned();
+                let server = axum::serve(DockerListener::new(listener), router);
+                let server = server.with_graceful_shutdown(stop.clone().cancelled_owned());
                 // Streams of logs and events may never end; when the daemon does, they do.
+                let ended = async {
+                    stop.cancelled().await;
+                    tokio::time::sleep(LAST_ANSWERS).await;
+                };
                 let served = tokio::select! {
-                    served = axum::serve(DockerListener::new(listener), router).into_future() => served,
+                    served = server.into_future() => served,
                     () = ended => Ok(()),
                 };
                 if let Err(error) = served {
@@ -311,6 +323,11 @@ impl Daemon {
         if let Some(link) = &self.configuration.docker_link {
             docker_link::offer(link, &self.configuration.run_directory.join(DOCKER_SOCKET));
         }
+        let run = &self.configuration.run_directory;
+        let mut sockets = vec![run.join(DOCKER_SOCKET), run.join(READ_ONLY_SOCKET)];
+        sockets.extend(USUAL_SOCKETS.map(Into::into).into_iter().chain(self.configuration.docker_link.clone()));
+        let engine = self.engine.clone();
+        self.tasks.spawn_blocking(move || engine.renew_socket_mounts(&sockets));
         Ok(())
     }
 
@@ -325,6 +342,7 @@ impl Daemon {
             member.controller = controller;
             member.controller_failure = failure;
         }
+        self.controller_changes.send_replace(());
     }
 
     /// Why this host, which is a controller, has none now.
@@ -426,6 +444,7 @@ impl Daemon {
         let keeping = (controller.clone(), controller_failure.clone());
         *self.member.lock().await =
             Some(Member { credentials: Arc::clone(&credentials), controller, controller_failure, session: None });
+        self.controller_changes.send_replace(());
         if identity.raft_id.is_some() {
             let (controller, failure) = keeping;
             self.tasks.spawn(Arc::clone(self).keep_controller(served, controller, failure));
@@ -440,6 +459,7 @@ impl Daemon {
         self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, tunnels, start).await?;
         let directory = self.configuration.state_directory.clone();
         self.tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.stop.clone()));
+        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Arc::clone(self).follow_role(credentials)));
         Ok(())
     }
 

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use futures::stream::BoxStream;
 use serde_json::Value;
 use stack_api::TaskLog;
 use stack_api::bodies::{LogQuery, PutNetworkRequest};
@@ -17,7 +18,6 @@ use stack_docker_api::{Call, Cluster, ClusterError, ClusterNetwork, Membership, 
 use stack_model::TaskId;
 use stack_model::spec::NetworkSpec;
 use stack_planner::State;
-use tokio::sync::watch;
 
 use crate::daemon::Daemon;
 
@@ -63,26 +63,54 @@ impl DockerCluster {
         written.map(drop).map_err(refused)
     }
 
-    async fn sight(&self) -> Result<Sight, ClusterError> {
+    /// `confirmed`: with all changes that the cluster has acknowledged.
+    async fn sight(&self, confirmed: bool) -> Result<Sight, ClusterError> {
         let controller = self.daemon()?.controller().await;
         let unreachable = |reason: String| ClusterError::Unreachable(reason);
         let controller =
             controller.ok_or_else(|| unreachable("the controller of this host does not run".to_owned()))?;
         let store = controller.store();
-        let barrier = tokio::time::timeout(PATIENCE, store.read_barrier()).await;
-        let barrier = barrier.map_err(|_| unreachable("the controllers have no leader".to_owned()))?;
-        barrier.map_err(|error| unreachable(full_text(&error)))?;
+        if confirmed {
+            let barrier = tokio::time::timeout(PATIENCE, store.read_barrier()).await;
+            let barrier = barrier.map_err(|_| unreachable("the controllers have no leader".to_owned()))?;
+            barrier.map_err(|error| unreachable(full_text(&error)))?;
+        }
         Ok(Sight { state: store.state(), node: store.node(), leader: store.leader().map(|leader| leader.node) })
+    }
+}
+
+/// Waits for a state of another revision, across restarts of the controller. `None`: the daemon has ended.
+async fn other_state(daemon: &Weak<Daemon>, revision: Option<u64>) -> Option<Arc<State>> {
+    loop {
+        let (mut changes, states) = {
+            let daemon = daemon.upgrade()?;
+            (
+                daemon.controller_changes.subscribe(),
+                daemon.controller().await.map(|controller| controller.store().watch()),
+            )
+        };
+        let news = async {
+            states?.wait_for(|state| Some(state.revision) != revision).await.ok().map(|state| Arc::clone(&state))
+        };
+        tokio::select! {
+            Some(state) = news => return Some(state),
+            changed = changes.changed() => changed.ok()?,
+        }
     }
 }
 
 /// Why a call failed, by what Docker's clients know.
 fn refused(error: ClientError) -> ClusterError {
-    let text = full_text(&error);
+    let text = match error.refused().and_then(|body| body.hint.as_ref()) {
+        Some(hint) => format!("{} ({hint})", full_text(&error)),
+        None => full_text(&error),
+    };
     match error.refused().map(|body| body.code) {
         Some(ErrorCode::NotFound) => ClusterError::NotFound(text),
         Some(ErrorCode::Conflict) => ClusterError::Conflict(text),
-        Some(ErrorCode::BadRequest | ErrorCode::Unprocessable) => ClusterError::Invalid(text),
+        Some(ErrorCode::BadRequest | ErrorCode::Unprocessable | ErrorCode::TooLarge | ErrorCode::Forbidden) => {
+            ClusterError::Invalid(text)
+        }
         _ => ClusterError::Unreachable(text),
     }
 }
@@ -130,11 +158,20 @@ impl Cluster for DockerCluster {
     }
 
     fn look(&self) -> BoxFuture<'_, Result<Sight, ClusterError>> {
-        self.sight().boxed()
+        self.sight(true).boxed()
     }
 
-    fn news(&self) -> BoxFuture<'_, Option<watch::Receiver<Arc<State>>>> {
-        async move { Some(self.daemon().ok()?.controller().await?.store().watch()) }.boxed()
+    fn glance(&self) -> BoxFuture<'_, Result<Sight, ClusterError>> {
+        self.sight(false).boxed()
+    }
+
+    fn states(&self) -> BoxStream<'static, Arc<State>> {
+        let next = async |(daemon, revision): (Weak<Daemon>, Option<u64>)| {
+            let state = other_state(&daemon, revision).await?;
+            let revision = Some(state.revision);
+            Some((state, (daemon, revision)))
+        };
+        Box::pin(futures::stream::unfold((self.daemon.clone(), None), next))
     }
 
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Value, ClusterError>> {

@@ -20,6 +20,8 @@ fn make(link: &Path, socket: &Path) -> io::Result<bool> {
         // It leads nowhere, for example to a daemon with another directory.
         Ok(_) if !link.exists() => std::fs::remove_file(link)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        // A container that mounted the missing socket left an empty directory.
+        Err(_) if std::fs::remove_dir(link).is_ok() => {}
         Ok(_) | Err(_) => return Ok(false),
     }
     symlink(socket, link)?;
@@ -35,6 +37,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let (link, socket) = (directory.path().join("docker.sock"), directory.path().join("own.sock"));
         std::fs::write(&socket, "").unwrap();
+        std::fs::create_dir(&link).unwrap();
         assert!(make(&link, &socket).unwrap() && make(&link, &socket).unwrap());
         assert_eq!(std::fs::read_link(&link).unwrap(), socket);
         let other = directory.path().join("other.sock");

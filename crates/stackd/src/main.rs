@@ -16,6 +16,7 @@ mod metrics;
 mod recovery;
 mod registry;
 mod resolver;
+mod role;
 mod sharing;
 mod standing;
 mod switch;

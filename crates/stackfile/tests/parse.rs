@@ -460,3 +460,30 @@ fn what_lies_beside_a_stack_file_comes_along_or_becomes_a_volume() {
     let wrong = parse(Source { files: &files, ..source }, &Environment::default()).expect_err("too large");
     assert!(render_all(&wrong).contains("`configs:` for small files"), "{}", render_all(&wrong));
 }
+
+#[test]
+fn a_service_gets_the_socket_that_it_chose() {
+    let (spec, warnings) = project(
+        "services:
+  added: {image: 'a:1', x-stack-docker-socket: read-write}
+  replaced: {image: 'a:1', x-stack-docker-socket: read-only, volumes: ['/var/run//docker.sock:/tmp/api']}
+",
+    )
+    .parse()
+    .unwrap();
+    assert_eq!(warnings, "");
+    for (name, source, target) in [
+        ("added", "/run/stack/docker.sock", "/var/run/docker.sock"),
+        ("replaced", "/run/stack/docker-read-only.sock", "/tmp/api"),
+    ] {
+        let [mount] = spec["services"][name]["container"]["mounts"].as_array().unwrap().as_slice() else {
+            panic!("{spec}")
+        };
+        assert!(mount["source"]["bind"]["path"] == source && mount["target"] == target, "{mount}");
+    }
+    let wrong = project("services: {a: {image: a, x-stack-docker-socket: readonly}}").parse().unwrap_err();
+    assert!(wrong.contains("read-only"), "{wrong}");
+    let taken =
+        project("services: {a: {image: a, x-stack-docker-socket: read-only, volumes: ['/a:/run/docker.sock']}}");
+    assert!(taken.parse().unwrap_err().contains("mounts something else"));
+}

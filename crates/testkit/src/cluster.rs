@@ -132,13 +132,18 @@ impl Cluster {
     /// The user drains or activates a node.
     pub fn set_availability(&mut self, number: u64, availability: Availability) {
         let labels = BTreeMap::new();
-        self.must(Command::UpdateNode { id: node(number), availability: Some(availability), labels });
+        self.must(Command::UpdateNode {
+            id: node(number),
+            availability: Some(availability),
+            labels,
+            expected_revision: None,
+        });
     }
 
     /// The user labels a node.
     pub fn label(&mut self, number: u64, key: &str, value: &str) {
         let labels = BTreeMap::from([(key.to_owned(), Some(value.to_owned()))]);
-        self.must(Command::UpdateNode { id: node(number), availability: None, labels });
+        self.must(Command::UpdateNode { id: node(number), availability: None, labels, expected_revision: None });
     }
 
     /// Time passes.

@@ -15,6 +15,8 @@ use stack_testkit::namespaced::{NamespacedCluster, PATIENCE, get, text};
 
 use crate::cluster;
 
+const HOSTS: [&str; 3] = ["node1", "node2", "node3"];
+
 const FILE: &str = r#"name: shop
 services:
   web:
@@ -23,7 +25,7 @@ services:
     command: ["sh", "-c", "echo $$NODE > /www/index.html; exec httpd -f -p 127.0.0.1:8080 -h /www"]
     environment: {NODE: "{{.Node.Hostname}}"}
     stop_grace_period: 1s
-    deploy: {mode: global}
+    deploy: {mode: global, update_config: {parallelism: 0, monitor: 100ms}}
   shell:
     image: busybox:test
     command: ["sh", "-c", "while read -r line; do echo \"heard $$line\"; done"]
@@ -104,6 +106,7 @@ impl Terminal {
         self.master.write_all(keys.as_bytes()).expect("typed");
     }
 
+    #[track_caller]
     fn shows(&mut self, wanted: &str) {
         while !self.seen.contains(wanted) {
             match self.output.recv_timeout(PATIENCE) {
@@ -127,12 +130,16 @@ impl Terminal {
         kill(Pid::from_raw(i32::try_from(self.child.0.id()).expect("a pid")), signal).expect("sent");
     }
 
+    #[track_caller]
     fn code(mut self) -> Option<i32> {
         let until = Instant::now() + PATIENCE;
         loop {
             match self.child.0.try_wait().expect("asked") {
                 Some(status) => return status.code(),
-                None if Instant::now() > until => panic!("it goes on: {:?}", self.seen),
+                None if Instant::now() > until => panic!(
+                    "it goes on: {:?}",
+                    String::from_utf8_lossy(&self.output.try_iter().flatten().collect::<Vec<_>>())
+                ),
                 None => std::thread::sleep(Duration::from_millis(20)),
             }
         }
@@ -202,7 +209,7 @@ fn connections(cluster: &NamespacedCluster, controller: &str, task: &str, node: 
     get(&closed, "/").expect_err("nothing listens there");
 }
 
-fn terminals(cluster: &NamespacedCluster, controller: &str, task: &str) {
+fn terminals(cluster: &NamespacedCluster, controller: &str, task: &str, node: &str) {
     let mut shell = Terminal::new(cluster.command(&["--context", controller, "exec", "-it", task, "sh"]), [33, 101]);
     shell.types("stty size\n");
     shell.shows("33 101");
@@ -211,11 +218,18 @@ fn terminals(cluster: &NamespacedCluster, controller: &str, task: &str) {
     shell.types("until stty size | grep 44; do sleep 0.1; done\n");
     shell.shows("44 132");
     // The key interrupts the command, and not the shell.
-    shell.types("sh -c 'echo asleep; exec sleep 1000000'\n");
-    shell.shows("\nasleep");
+    shell.types("sleep 731005\n");
+    wait_for_sleeping(cluster, "731005", 1);
     shell.types("\x03");
+    wait_for_sleeping(cluster, "731005", 0);
     shell.types("exit 9\n");
     assert_eq!(shell.code(), Some(9));
+
+    let run = cluster.command(&["--context", controller, "run", "-it", "--node", node, "shop/web", "sh"]);
+    let mut shell = Terminal::new(run, [25, 81]);
+    shell.types("stty size; exit 4\n");
+    shell.shows("25 81");
+    assert_eq!(shell.code(), Some(4));
 
     let attach = || Terminal::new(cluster.command(&["--context", controller, "attach", "shop/shell"]), [24, 80]);
     for word in ["one", "two"] {
@@ -265,6 +279,64 @@ fn usage(cluster: &NamespacedCluster, controller: &str) {
     });
 }
 
+/// Restarts and rollbacks reach the tasks of all hosts, and are in the history and the events.
+fn changes(cluster: &NamespacedCluster, controller: &str) {
+    let stack = |arguments: &[&str]| cluster.stack_ok(&[&["--context", controller], arguments].concat());
+    let ids = || cluster.wait_ready("shop/web", 3).iter().map(|task| task["id"].to_string()).collect::<Vec<_>>();
+    let before = ids();
+    stack(&["restart", "shop_web"]);
+    let events = stack(&["events", "--format", "json"]);
+    assert!(ids().iter().all(|id| !before.contains(id) && events.contains(id)), "{events}");
+    stack(&["deploy", "--detach", &cluster.file("shop.yml", &FILE.replace("{NODE:", "{NEW: x, NODE:"))]);
+    stack(&["rollback", "shop/web"]);
+    assert!(stack(&["history", "shop"]).contains("eve"));
+    for node in HOSTS {
+        assert_eq!(stack(&["exec", &format!("web.{node}"), "sh", "-c", "echo $NEW"]), "\n");
+    }
+}
+
+/// The host node2 loses its link in the middle of each kind of work.
+fn cut_off(cluster: &NamespacedCluster) {
+    let begin = |context: &str, arguments: &[&str]| {
+        let mut command = cluster.command(&[&["--context", context], arguments].concat());
+        Running(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("runs"))
+    };
+    // Its context knows all controllers by now.
+    let mut events = Terminal::new(cluster.command(&["--context", "node2", "events", "-f"]), [24, 80]);
+    events.shows("shop/web");
+    cluster.stack_ok(&["exec", "web.node2", "dd", "if=/dev/zero", "of=/tmp/large", "bs=1M", "count=100"]);
+    let mut copy = begin("node3", &["cp", "web.node2:/tmp/large", "-"]);
+    copy.0.stdout.as_mut().expect("a pipe").read_exact(&mut [0; 512]).expect("the copy has begun");
+    let exec = begin("node1", &["exec", "web.node2", "sleep", "731004"]);
+    let run = begin("node3", &["run", "--node", "node2", "shop/web", "sleep", "731004"]);
+    let shell = Terminal::new(
+        cluster.command(&["--context", "node1", "exec", "-it", "web.node2", "sleep", "731004"]),
+        [24, 80],
+    );
+    wait_for_sleeping(cluster, "731004", 3);
+    let mut forward = begin("node1", &["port-forward", "web.node2", "0:8080"]);
+    let line =
+        BufReader::new(forward.0.stdout.as_mut().expect("a pipe")).lines().next().expect("a line").expect("text");
+    let mut connection = std::net::TcpStream::connect(line.split(' ').next().expect("an address")).expect("connected");
+    connection.set_read_timeout(Some(PATIENCE)).expect("a timeout");
+
+    cluster.dev(&["partition", "node2"]);
+    for (name, mut client) in [("exec", exec), ("run", run), ("cp", copy)] {
+        std::io::copy(client.0.stdout.as_mut().expect("a pipe"), &mut std::io::sink()).expect("read");
+        let said = std::io::read_to_string(client.0.stderr.as_mut().expect("a pipe")).expect("text");
+        assert_eq!(client.0.wait().expect("ends").code(), Some(5), "{name}: {said}");
+        assert!(name == "cp" || said.contains("the connection to node2 broke"), "{name}: {said}");
+    }
+    assert_eq!(shell.code(), Some(5));
+    let end = connection.read(&mut [0]).map_err(|error| error.kind());
+    assert!(matches!(end, Ok(0) | Err(std::io::ErrorKind::ConnectionReset)), "{end:?}");
+    wait_for_sleeping(cluster, "731004", 0);
+    events.shows("node2 is down");
+    let top = cluster.stack(&["--context", "node1", "top", "--by", "node", "--no-stream"]);
+    assert!(text(&top).contains("node3") && String::from_utf8_lossy(&top.stderr).contains("node2"), "{}", text(&top));
+    cluster.dev(&["heal", "node2"]);
+}
+
 #[test]
 fn operators_reach_every_task_through_every_controller() {
     let cluster = cluster(3, 3, &[]);
@@ -272,15 +344,20 @@ fn operators_reach_every_task_through_every_controller() {
     let file = cluster.file("shop.yml", FILE);
     cluster.stack_ok(&["deploy", &file]);
     cluster.wait_ready("shop/web", 3);
-    for (controller, node) in [("node1", "node2"), ("node2", "node3"), ("node3", "node1")] {
+    for controller in HOSTS {
         through(&cluster, controller);
-        let task = format!("web.{node}");
-        commands(&cluster, controller, &task, node);
-        files(&cluster, controller, &format!("shop_{task}"));
-        connections(&cluster, controller, &task, node);
-        terminals(&cluster, controller, &task);
-        one_off(&cluster, controller, node);
+        for node in HOSTS.into_iter().filter(|node| *node != controller) {
+            let task = format!("web.{node}");
+            commands(&cluster, controller, &task, node);
+            files(&cluster, controller, &format!("shop_{task}"));
+            connections(&cluster, controller, &task, node);
+            terminals(&cluster, controller, &task, node);
+            one_off(&cluster, controller, node);
+        }
         usage(&cluster, controller);
+    }
+    for controller in HOSTS {
+        changes(&cluster, controller);
     }
 
     // What is there for a client ends with it. What is detached goes on.
@@ -296,28 +373,19 @@ fn operators_reach_every_task_through_every_controller() {
     cluster.stack_ok(&["exec", "-d", "web.node2", "sleep", "731003"]);
     wait_for_sleeping(&cluster, "731003", 1);
 
-    // A host that is cut off in the middle.
-    let mut client = long(&["exec", "web.node2"], "731004");
-    let client = client.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("runs");
-    wait_for_sleeping(&cluster, "731004", 1);
-    cluster.dev(&["partition", "node2"]);
-    let output = client.wait_with_output().expect("ends");
-    assert_eq!(output.status.code(), Some(5), "{}", text(&output));
-    assert!(String::from_utf8_lossy(&output.stderr).contains("the connection to node2 broke"), "{}", text(&output));
-    wait_for_sleeping(&cluster, "731004", 0);
+    cut_off(&cluster);
     assert_eq!(sleeping("731003"), 1);
-    cluster.dev(&["heal", "node2"]);
 
     let unknown = cluster.stack(&["exec", "shop/wbe", "true"]);
     assert_eq!(unknown.status.code(), Some(6), "{}", text(&unknown));
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("did you mean `shop/web`?"), "{}", text(&unknown));
 
     // Everything is logged with its operator, and without the values of variables.
-    let logs: Vec<String> = ["node1", "node2", "node3"]
+    let logs: Vec<String> = HOSTS
         .iter()
         .map(|host| fs::read_to_string(cluster.host_directory(host).join("log/stackd.log")).expect("a log"))
         .collect();
-    for what in ["exec", "attach", "port-forward", "run", "copy from a task", "copy to a task"] {
+    for what in ["exec", "attach", "port-forward", "run", "copy from a task", "copy to a task", "restart", "rollback"] {
         let is_it = |line: &&str| {
             line.contains(&format!(": {what} ")) && line.contains("operator `eve`") && line.contains("shop/")
         };

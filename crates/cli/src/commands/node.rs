@@ -1,9 +1,10 @@
 //! `stack node`.
 
 use stack_api::bodies::{RemoveNodeQuery, UpdateNodeRequest};
+use stack_api::changes::SetRoleRequest;
 use stack_api::routes;
 use stack_api::views::{NodeView, TokensView, Written};
-use stack_model::{Availability, Readiness};
+use stack_model::{Availability, NodeRole, Readiness};
 
 use crate::arguments::NodeCommand;
 use crate::commands::names::suggest_node;
@@ -49,7 +50,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                         node.address.to_string(),
                         role.to_owned(),
                         state,
-                        availability(node.availability).to_owned(),
+                        node.availability.as_str().to_owned(),
                         node.tasks.to_string(),
                         format!("{}", node.description.cpu_millis / 1000),
                         output::bytes(node.description.memory_bytes),
@@ -72,6 +73,13 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
             let node = update(&client, &node, &request).await?;
             output::story(&format!("{} takes tasks", node.name));
         }
+        NodeCommand::Pause { node } => {
+            let request = UpdateNodeRequest { availability: Some(Availability::Pause), ..Default::default() };
+            let node = update(&client, &node, &request).await?;
+            output::story(&format!("{} keeps its tasks and takes no new ones", node.name));
+        }
+        NodeCommand::Promote { node } => set_role(&client, &node, NodeRole::Controller).await?,
+        NodeCommand::Demote { node } => set_role(&client, &node, NodeRole::Worker).await?,
         NodeCommand::Rm { node, force } => {
             let query = RemoveNodeQuery { force };
             let removed = client.call::<_, (), Written>(routes::REMOVE_NODE, &[&node], Some(&query), None, QUICK).await;
@@ -97,7 +105,7 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                     _ => Err(Failure::new(ExitCode::Usage, format!("`{label}` is neither KEY=VALUE nor KEY-"))),
                 })
                 .collect::<Result<_, _>>()?;
-            let node = update(&client, &node, &UpdateNodeRequest { availability: None, labels }).await?;
+            let node = update(&client, &node, &UpdateNodeRequest { labels, ..Default::default() }).await?;
             let labels: Vec<String> = node.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
             output::story(&format!("{} has labels: {}", node.name, labels.join(", ")));
         }
@@ -112,9 +120,12 @@ async fn update(client: &stack_api::Client, node: &str, request: &UpdateNodeRequ
     }
 }
 
-const fn availability(availability: Availability) -> &'static str {
-    match availability {
-        Availability::Active => "active",
-        Availability::Drain => "drain",
+async fn set_role(client: &stack_api::Client, node: &str, role: NodeRole) -> Result<(), Failure> {
+    let request = SetRoleRequest { role };
+    match client.call(routes::SET_ROLE, &[node], None::<&()>, Some(&request), QUICK).await {
+        Ok(Written { changed: true, .. }) => output::story(&format!("{node} becomes a {}", role.as_str())),
+        Ok(Written { changed: false, .. }) => output::story(&format!("{node} is a {} already", role.as_str())),
+        Err(error) => return Err(suggest_node(client, error.into(), node).await),
     }
+    Ok(())
 }

@@ -72,6 +72,8 @@ const fn code_of(rejected: &Rejected) -> ErrorCode {
         Rejected::AlreadyInitialized
         | Rejected::Conflict { .. }
         | Rejected::OtherProject { .. }
+        | Rejected::OutOfSequence { .. }
+        | Rejected::LastController { .. }
         | Rejected::ImageInUse { .. }
         | Rejected::NodeInUse { .. }
         | Rejected::NetworkTaken { .. }

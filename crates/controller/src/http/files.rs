@@ -6,10 +6,13 @@ use hmac::{Hmac, KeyInit as _, Mac as _};
 use sha2::{Digest as _, Sha256};
 use stack_api::ErrorCode;
 use stack_api::bodies::CreateFileRequest;
+use stack_api::changes::LabelFileRequest;
 use stack_api::views::{FileView, Written};
+use stack_model::node::EDITS;
 use stack_model::{Content, ContentId, Contents, FileContents, FileKind, StackSpec};
 use stack_planner::{Command, State as ClusterState, files};
 
+use super::error::known_to_all;
 use super::extract::{Body, Named, RequestId};
 use super::stacks::written;
 use super::{Context, Failure};
@@ -146,6 +149,19 @@ async fn remove(context: &Context, kind: FileKind, name: String, request: &str) 
     Ok(written(context.store.propose_as(&Command::RemoveFile { kind, name }, request).await?))
 }
 
+async fn label(
+    context: &Context,
+    kind: FileKind,
+    name: String,
+    request: &str,
+    LabelFileRequest { labels, expected_revision }: LabelFileRequest,
+) -> Result<Json<Written>, Failure> {
+    context.store.read_barrier().await?;
+    known_to_all(&context.store.state(), EDITS, &format!("change the labels of a {kind}"))?;
+    let command = Command::LabelFile { kind, name, labels, expected_revision };
+    Ok(written(context.store.propose_as(&command, request).await?))
+}
+
 pub(super) async fn secrets(State(context): State<Context>) -> Result<Json<Vec<FileView>>, Failure> {
     list(&context, FileKind::Secret).await
 }
@@ -184,6 +200,24 @@ pub(super) async fn create_config(
     Body(body): Body<CreateFileRequest>,
 ) -> Result<Json<Written>, Failure> {
     create(&context, FileKind::Config, name, &request, body).await
+}
+
+pub(super) async fn label_secret(
+    State(context): State<Context>,
+    Named(name): Named<String>,
+    RequestId(request): RequestId,
+    Body(body): Body<LabelFileRequest>,
+) -> Result<Json<Written>, Failure> {
+    label(&context, FileKind::Secret, name, &request, body).await
+}
+
+pub(super) async fn label_config(
+    State(context): State<Context>,
+    Named(name): Named<String>,
+    RequestId(request): RequestId,
+    Body(body): Body<LabelFileRequest>,
+) -> Result<Json<Written>, Failure> {
+    label(&context, FileKind::Config, name, &request, body).await
 }
 
 pub(super) async fn remove_secret(

@@ -102,6 +102,13 @@ impl Gate {
             if matches!(self.caller, Caller::Controller) && session::is_left_behind(&state, id) && !is_leaving() {
                 return Some(session::left_behind());
             }
+            // A demoted host may still have its former certificate.
+            let is_demoted = matches!(peer, Peer::Node { role: NodeRole::Controller, .. })
+                && state.nodes.get(&id).is_some_and(|node| node.role == NodeRole::Worker);
+            // Without a leader this state may be older than a promotion, and only Raft can bring the newer one.
+            if matches!(self.caller, Caller::Controller) && is_demoted && !is_leaving() && store.is_in_touch() {
+                return Some(Failure::new(ErrorCode::Forbidden, format!("node {id} is no controller any more")));
+            }
         }
         let allowed = match (self.caller, peer) {
             (Caller::Anyone, _)

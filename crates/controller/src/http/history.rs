@@ -6,7 +6,7 @@ use stack_api::ErrorCode;
 use stack_api::changes::{RollbackRequest, RollbackResponse, VersionView};
 use stack_api::views::{ImageSource, ResolvedImage};
 use stack_model::node::RUNS_JOBS;
-use stack_model::{StackName, StackSpec};
+use stack_model::{ServiceName, StackName, StackSpec};
 use stack_planner::{Command, Stack};
 
 use super::error::{known_to_all, readable_by_all};
@@ -91,8 +91,12 @@ pub(super) async fn rollback(
         Some(ResolvedImage { reference: image.reference.clone(), digest, source: ImageSource::Deployed })
     });
     signed::check(&context, &state, &images.collect::<Vec<_>>()).await?;
-    let expected_revision = Some(stack.revision);
-    let command = Command::PutStack { spec: Box::new(spec), expected_revision, contents: Default::default() };
+    tracing::info!(service = asked.service.as_ref().map(ServiceName::as_str), to, "rollback");
+    let (spec, revision) = (Box::new(spec), stack.revision);
+    let command = match asked.service {
+        None => Command::PutStack { spec, expected_revision: Some(revision), contents: Default::default() },
+        service => Command::EditStack { spec, expected_revision: revision, service, force: false },
+    };
     let applied = context.store.propose_from(&command, &request, name_of(&peer), None).await?;
     Ok(Json(RollbackResponse { revision: applied.revision, changed: applied.changed, to }))
 }

@@ -208,6 +208,29 @@ pub(super) async fn pin(
     Ok(images)
 }
 
+/// Fills in the digests that one service lacks. A tag that has moved since does not change a pinned image.
+pub(super) async fn pin_service(
+    context: &Context,
+    state: &State,
+    stack: &StackName,
+    service: &mut ServiceSpec,
+    asking: Asking<'_>,
+) -> Result<(), Failure> {
+    let (deployed, policy) = (deployed(state, stack), service.container.pull_policy);
+    let mut new = Vec::new();
+    for image in service.container.images_mut().collect::<Vec<_>>() {
+        let (reference, deployed) = (image.reference.clone(), deployed.get(&image.reference));
+        let resolved = match &image.digest {
+            Some(digest) if Some(digest) == deployed => continue,
+            Some(digest) => ResolvedImage { reference, digest: digest.clone(), source: ImageSource::Reference },
+            None => resolve(context, state, (&reference, policy), deployed, asking).await?,
+        };
+        image.digest = Some(resolved.digest.clone());
+        new.push(resolved);
+    }
+    signed::check(context, state, &new).await
+}
+
 async fn resolve(
     context: &Context,
     state: &State,

@@ -22,6 +22,7 @@ mod old_state;
 mod one_off;
 mod plan_view;
 mod registry;
+mod roles;
 mod session;
 mod sharing;
 mod signed;
@@ -98,6 +99,7 @@ fn for_callers(context: Context) -> Router {
     mount(routes::STACKS, get(stacks::list));
     mount(routes::STACK, get(stacks::inspect));
     mount(routes::DEPLOY, put(stacks::deploy).layer(at_most(store::MAX_COMMAND)));
+    mount(routes::EDIT_STACK, patch(changes::edit).layer(at_most(store::MAX_COMMAND)));
     mount(routes::REMOVE_STACK, delete(stacks::remove));
     mount(routes::PLAN, post(stacks::plan).layer(at_most(store::MAX_COMMAND)));
     mount(routes::STACK_STATUS, get(stacks::status));
@@ -105,6 +107,7 @@ fn for_callers(context: Context) -> Router {
     mount(routes::NODES, get(nodes::list));
     mount(routes::NODE, get(nodes::inspect));
     mount(routes::UPDATE_NODE, patch(nodes::update));
+    mount(routes::SET_ROLE, put(roles::set));
     mount(routes::REMOVE_NODE, delete(nodes::remove));
     mount(routes::NODE_IMAGES, get(nodes::images));
     mount(routes::NODE_IMAGE_LOAD, post(nodes::image_load).layer(DefaultBodyLimit::disable()));
@@ -126,10 +129,12 @@ fn for_callers(context: Context) -> Router {
     mount(routes::SECRETS, get(files::secrets));
     mount(routes::SECRET, get(files::secret));
     mount(routes::CREATE_SECRET, post(files::create_secret));
+    mount(routes::LABEL_SECRET, patch(files::label_secret));
     mount(routes::REMOVE_SECRET, delete(files::remove_secret));
     mount(routes::CONFIGS, get(files::configs));
     mount(routes::CONFIG, get(files::config));
     mount(routes::CREATE_CONFIG, post(files::create_config));
+    mount(routes::LABEL_CONFIG, patch(files::label_config));
     mount(routes::REMOVE_CONFIG, delete(files::remove_config));
     mount(routes::NODE_IMAGE_PRUNE, post(nodes::image_prune));
     mount(routes::NODE_IMAGE_HISTORY, get(nodes::image_history));
@@ -161,6 +166,7 @@ fn for_callers(context: Context) -> Router {
     mount(routes::REMOVE_REGISTRY, delete(cluster::remove_registry));
     mount(routes::DOCTOR, post(doctor::examine));
     mount(routes::NODE_REGISTER, post(session::register));
+    mount(routes::NODE_ROLE, post(roles::certify));
     mount(routes::NODE_LEAVE, post(nodes::leave));
     mount(routes::NODE_HEARTBEAT, post(session::heartbeat));
     mount(routes::NODE_ASSIGNMENT, get(session::assignment));

@@ -11,11 +11,12 @@ use stack_api::bodies::{CheckImagesRequest, PullRequest, RemoveNodeQuery, Update
 use stack_api::session::LeavingRequest;
 use stack_api::views::{NodeView, Written};
 use stack_api::{ErrorCode, routes};
-use stack_model::node::LEAVES;
-use stack_model::{Node, NodeId, Readiness, TaskId};
+use stack_model::node::{EDITS, LEAVES};
+use stack_model::{Availability, Node, NodeId, Readiness, TaskId};
 use stack_planner::Command;
 
 use super::cluster_images::credentials;
+use super::error::known_to_all;
 use super::extract::{Body, Named, Query, RequestId};
 use super::session::only_the_leader;
 use super::speaker::OwnBody;
@@ -54,7 +55,11 @@ pub(super) async fn update(
 ) -> Result<Json<NodeView>, Failure> {
     context.store.read_barrier().await?;
     let id = find_node(&context.store.state(), &text)?.id;
-    let command = Command::UpdateNode { id, availability: body.availability, labels: body.labels };
+    let UpdateNodeRequest { availability, labels, expected_revision } = body;
+    if availability == Some(Availability::Pause) || expected_revision.is_some() {
+        known_to_all(&context.store.state(), EDITS, "pause nodes or compare their versions")?;
+    }
+    let command = Command::UpdateNode { id, availability, labels, expected_revision };
     context.store.propose_as(&command, &request).await?;
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
@@ -94,7 +99,13 @@ pub(super) async fn leave(
 
 async fn remove_node(context: &Context, id: NodeId, force: bool, request: &str) -> Result<Json<Written>, Failure> {
     let state = context.store.state();
-    let node = find_node(&state, &id.to_string())?;
+    keep_majority(context, &state, find_node(&state, &id.to_string())?)?;
+    let command = Command::RemoveNode { id, force };
+    Ok(written(context.store.propose_as(&command, request).await?))
+}
+
+/// Refuses to give up a controller that the majority needs.
+pub(super) fn keep_majority(context: &Context, state: &stack_planner::State, node: &Node) -> Result<(), Failure> {
     if let Some(controller) = state.controllers.get(&node.id) {
         let (_, ready) = context.store.wanted_members();
         if !survives_removal(&context.store.membership(), controller.raft_id, &ready) {
@@ -106,8 +117,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool, request: &str) 
                 .with_hint("bring the other controllers up, or let another one join, first"));
         }
     }
-    let command = Command::RemoveNode { id, force };
-    Ok(written(context.store.propose_as(&command, request).await?))
+    Ok(())
 }
 
 pub(super) struct Passed<'call> {

@@ -12,6 +12,7 @@ use stack_api::session::{
 };
 use stack_api::views::NetworkView;
 use stack_api::{ErrorBody, ErrorCode};
+use stack_model::node::CHANGES_ROLES;
 use stack_model::{NodeId, NodeRole, Report};
 use stack_planner::networks::networks_of;
 use stack_planner::{
@@ -21,7 +22,7 @@ use stack_planner::{
 
 use super::extract::RequestId;
 use super::speaker::{OwnBody, OwnQuery};
-use super::{Context, Failure, views};
+use super::{Context, Failure, roles, views};
 
 /// An assignment query without news is answered after this time.
 const LONG_POLL: Duration = Duration::from_secs(30);
@@ -88,7 +89,9 @@ pub(super) async fn heartbeat(
     let twin = only_one_host(&context, body.node, body.life.as_ref())?;
     context.control.heard(body.node);
     let state = context.store.state();
+    let has_roles = state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= CHANGES_ROLES);
     Ok(Json(HeartbeatResponse {
+        seat: has_roles.then(|| roles::seat(&state, body.node)),
         controllers: views::controller_addresses(&state),
         keys_in_force: acknowledged_announcement(&state, body.node),
         twin,

@@ -6,7 +6,7 @@ use serde::de::DeserializeOwned;
 use stack_api::ErrorCode;
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, CopiesRequest, GuestsRequest, HeartbeatRequest, ImagesRequest, LeavingRequest,
-    NetworksRequest, RegisterRequest, RegistryRequest,
+    NetworksRequest, RegisterRequest, RegistryRequest, RoleRequest,
 };
 use stack_model::{NodeId, Report};
 
@@ -41,7 +41,8 @@ named!(
     NetworksRequest,
     RegisterRequest,
     RegistryRequest,
-    Report
+    Report,
+    RoleRequest
 );
 
 /// A JSON body of the node that it names.

@@ -8,7 +8,7 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{DeployRequest, StackQuery, StatusQuery};
 use stack_api::views::{DeployResponse, PlanView, ServiceView, StackDetail, StackStatus, StackView, Written};
 use stack_model::StackName;
-use stack_model::spec::{MountSource, ServiceSpec};
+use stack_model::spec::{MountSource, ServiceSpec, StackSpec};
 use stack_planner::{Applied, Command, Rejected};
 
 use super::error::readable_by_all;
@@ -53,11 +53,11 @@ pub(super) async fn inspect(
     Ok(Json(StackDetail { stack: views::stack(&state, &name, stack), spec: (*stack.spec).clone() }))
 }
 
-fn same_name(name: &StackName, body: &DeployRequest) -> Result<(), Failure> {
-    if body.spec.name == *name {
+pub(super) fn same_name(name: &StackName, spec: &StackSpec) -> Result<(), Failure> {
+    if spec.name == *name {
         return Ok(());
     }
-    let message = format!("the path names the stack `{name}`, the body the stack `{}`", body.spec.name);
+    let message = format!("the path names the stack `{name}`, the body the stack `{}`", spec.name);
     Err(Failure::new(ErrorCode::BadRequest, message))
 }
 
@@ -69,7 +69,7 @@ pub(super) async fn deploy(
     deadline: Deadline,
     Body(mut body): Body<DeployRequest>,
 ) -> Result<Json<DeployResponse>, Failure> {
-    same_name(&name, &body)?;
+    same_name(&name, &body.spec)?;
     context.store.read_barrier().await?;
     let state = context.store.state();
     readable_by_all(&state, &body.spec)?;
@@ -124,7 +124,7 @@ pub(super) async fn plan(
     deadline: Deadline,
     Body(mut body): Body<DeployRequest>,
 ) -> Result<Json<PlanView>, Failure> {
-    same_name(&name, &body)?;
+    same_name(&name, &body.spec)?;
     context.store.read_barrier().await?;
     let state = context.store.state();
     readable_by_all(&state, &body.spec)?;

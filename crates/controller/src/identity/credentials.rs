@@ -29,7 +29,7 @@ pub struct NodeIdentity {
     pub cluster_id: String,
     /// Drawn when it joined.
     pub node: NodeId,
-    /// Fixed when it joined.
+    /// As its certificate says.
     pub role: NodeRole,
     /// For a controller: who it is to Raft.
     #[serde(default)]

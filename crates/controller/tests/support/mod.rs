@@ -353,7 +353,7 @@ pub async fn post<B: Serialize + Sync, A: DeserializeOwned>(
 /// A write with a mark that can be found again: a label of the node.
 pub async fn label(client: &Client, node: NodeId, key: &str) -> Result<NodeView, ClientError> {
     let labels = [(key.to_owned(), Some("set".to_owned()))].into();
-    let request = UpdateNodeRequest { availability: None, labels };
+    let request = UpdateNodeRequest { availability: None, labels, expected_revision: None };
     post(client, routes::UPDATE_NODE, &[&node.to_string()], &request).await
 }
 

@@ -12,7 +12,7 @@ use crate::decode::{DecodeError, Filters};
 use crate::error::ApiError;
 
 /// An event, with the fields that clients older than the current form read.
-#[derive(Debug, Serialize)]
+#[derive(Debug, Clone, Serialize)]
 pub struct Message {
     #[serde(skip_serializing_if = "Option::is_none")]
     status: Option<String>,
@@ -22,6 +22,13 @@ pub struct Message {
     from: Option<String>,
     #[serde(flatten)]
     message: EventMessage,
+}
+
+impl Message {
+    /// In nanoseconds since the Unix epoch.
+    pub fn time(&self) -> u64 {
+        self.message.time_nano.and_then(|time| time.try_into().ok()).unwrap_or_default()
+    }
 }
 
 type Attributes = Vec<(&'static str, String)>;

@@ -32,7 +32,7 @@ use crate::decode::{DecodeError, Parameters};
 use crate::error::ApiError;
 use crate::surface;
 
-pub use self::swarm::Answers;
+pub use self::swarm::{Answers, Departed, Journal};
 
 /// All routes, without their version.
 pub fn routes() -> Router<Daemon> {

@@ -21,6 +21,7 @@ use crate::decode::create::{endpoint, endpoint_between};
 use crate::decode::network::{NewNetwork, PREDEFINED, decode, without_effect};
 use crate::decode::{Filters, Parameters, json};
 use crate::encode::network as encode;
+use crate::encode::text::identifier;
 use crate::error::ApiError;
 
 /// A body that must be there.
@@ -162,7 +163,12 @@ pub async fn inspect(
     Name(name): Name,
     parameters: Parameters,
 ) -> Result<Json<NetworkInspect>, ApiError> {
-    let scope = parameters.text("scope").filter(|scope| !scope.is_empty());
+    let mut scope = parameters.text("scope").filter(|scope| !scope.is_empty());
+    // Clients look for the networks of a service in this scope.
+    let is_host = name == "host" || name == identifier("network", "host");
+    if scope == Some("swarm") && is_host && daemon.cluster.part().await == Part::Controller {
+        scope = None;
+    }
     Ok(Json(daemon.network(&name, true, scope).await?.document))
 }
 
@@ -228,13 +234,20 @@ impl Daemon {
 
 /// `DELETE /networks/{id}`.
 pub async fn remove(State(daemon): State<Daemon>, Name(name): Name) -> Result<StatusCode, ApiError> {
-    let mut found = daemon.network(&name, true, None).await?;
+    match remove_named(&daemon, &name).await {
+        Err(ApiError::NoSuchNetwork { .. }) if daemon.departed.take(&name) => Ok(StatusCode::NO_CONTENT),
+        outcome => outcome,
+    }
+}
+
+async fn remove_named(daemon: &Daemon, name: &str) -> Result<StatusCode, ApiError> {
+    let mut found = daemon.network(name, true, None).await?;
     if daemon.ended_have_left(found.document.containers.iter().flatten().map(|(id, _)| id.as_str())).await {
-        found = daemon.network(&name, true, None).await?;
+        found = daemon.network(name, true, None).await?;
     }
     if found.between.is_some() && daemon.cluster.part().await == Part::Controller {
         let full = found.document.name.clone().unwrap_or_default();
-        if !swarm::leaving::wait_for_network(&daemon, &full).await {
+        if !swarm::leaving::wait_for_network(daemon, &full).await {
             return Ok(StatusCode::NO_CONTENT);
         }
         found = daemon.network(&full, true, None).await?;

@@ -11,20 +11,18 @@ use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bollard_stubs::models::SystemVersion;
 use bytes::Bytes;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
+use futures::{StreamExt as _, TryStreamExt as _};
 use stack_engine::container::ContainerState;
-use stack_engine::events::Event;
-use tokio::sync::watch;
 use tokio_stream::wrappers::BroadcastStream;
 
 use crate::Daemon;
 use crate::cluster::Part;
 use crate::decode::Parameters;
-use crate::encode::event::{EventFilter, messages};
+use crate::encode::event::{EventFilter, Message, messages};
 use crate::encode::system::{self, Counts, Hardware};
 use crate::error::ApiError;
 use crate::host::Host;
-use crate::swarm::{cluster, happenings};
+use crate::swarm::cluster;
 use crate::version::{ApiVersion, WITHOUT_BRIDGE_FILTER};
 
 /// `GET` and `HEAD /_ping`.
@@ -87,7 +85,7 @@ pub async fn info(
 async fn swarm(daemon: &Daemon) -> Option<serde_json::Value> {
     let membership = daemon.cluster.membership().await?;
     if daemon.cluster.part().await == Part::Controller {
-        match daemon.cluster.look().await {
+        match daemon.cluster.glance().await {
             Ok(sight) => return Some(cluster::info(&sight.state, sight.node)),
             Err(error) => return Some(cluster::member_info(&membership, &error.to_string())),
         }
@@ -101,73 +99,34 @@ pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Res
     let now = jiff::Timestamp::now();
     let (since, until) = (parameters.moment("since", now)?, parameters.moment("until", now)?);
     // Without a time only what comes; a time in the future is no reason to wait for the past.
-    let (past, coming) = daemon.engine.events().since(since.unwrap_or(u64::MAX));
-    let ends = move |event: &Event| until.is_some_and(|until| event.time > until);
-    let past = futures::stream::iter(past.into_iter().map(Ok));
+    let since = since.unwrap_or(u64::MAX);
+    let (of_host, coming_of_host) = daemon.engine.events().since(since);
+    let (mut past, coming_of_cluster) = daemon.journal.since(since);
+    past.extend(of_host.iter().flat_map(messages));
+    past.sort_by_key(Message::time);
+    let coming_of_host = BroadcastStream::new(coming_of_host).map_ok(|event| Arc::from(messages(&event)));
     // The client has missed some and should know: its stream breaks, and it asks anew.
-    let coming =
-        BroadcastStream::new(coming).map_err(|missed| io::Error::other(format!("events were missed: {missed}")));
+    let coming = futures::stream::select(coming_of_host, BroadcastStream::new(coming_of_cluster))
+        .map_err(|missed| io::Error::other(format!("events were missed: {missed}")));
     let left = until.map(|until| {
         Duration::from_nanos(until.saturating_sub(u64::try_from(now.as_nanosecond()).unwrap_or_default()))
     });
-    let over = move || async move {
+    let over = async move {
         match left {
             Some(left) => tokio::time::sleep(left).await,
             None => std::future::pending().await,
         }
     };
-    let filter = Arc::new(filter);
-    let of_cluster = cluster_events(daemon.cluster.news().await, Arc::clone(&filter));
-    let of_cluster = of_cluster.take_until(Box::pin(over()));
-    let all = past.chain(coming.take_until(Box::pin(over())));
-    let all = all.take_while(move |event| {
-        let goes_on = event.as_ref().map_or(true, |event| !ends(event));
-        async move { goes_on }
-    });
-    let lines = all.map(move |event| {
-        let event = event?;
-        let mut line = Vec::new();
-        for message in messages(&event).iter().filter(|message| filter.wants(message)) {
-            serde_json::to_writer(&mut line, message)?;
-            line.push(b'\n');
+    let all = futures::stream::iter([Ok(Arc::from(past))]).chain(coming.take_until(Box::pin(over)));
+    let lines = all.map(move |batch| {
+        let mut lines = Vec::new();
+        let is_wanted = |message: &&Message| until.is_none_or(|until| message.time() <= until) && filter.wants(message);
+        for message in batch?.iter().filter(is_wanted) {
+            serde_json::to_writer(&mut lines, message)?;
+            lines.push(b'\n');
         }
-        Ok::<_, io::Error>(Bytes::from(line))
+        Ok::<_, io::Error>(Bytes::from(lines))
     });
-    let lines = lines.filter(|line| {
-        let says = !matches!(line, Ok(line) if line.is_empty());
-        async move { says }
-    });
-    let lines = futures::stream::select(lines, of_cluster);
+    let lines = lines.try_filter(|lines| std::future::ready(!lines.is_empty()));
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response())
-}
-
-/// The events of the scope `swarm`, from now on.
-fn cluster_events(
-    states: Option<watch::Receiver<Arc<stack_planner::State>>>,
-    filter: Arc<EventFilter>,
-) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
-    let before = states.as_ref().map(|states| Arc::clone(&states.borrow()));
-    let states = states.zip(before);
-    futures::stream::unfold(states, move |states| {
-        let filter = Arc::clone(&filter);
-        async move {
-            let (mut states, mut before) = states?;
-            loop {
-                // A controller that ends tells nothing more; the client asks anew.
-                states.changed().await.ok()?;
-                let after = Arc::clone(&states.borrow_and_update());
-                let mut lines = Vec::new();
-                for message in happenings::messages(&before, &after).iter().filter(|message| filter.wants(message)) {
-                    if let Err(error) = serde_json::to_writer(&mut lines, message) {
-                        return Some((Err(error.into()), None));
-                    }
-                    lines.push(b'\n');
-                }
-                before = after;
-                if !lines.is_empty() {
-                    return Some((Ok(Bytes::from(lines)), Some((states, before))));
-                }
-            }
-        }
-    })
 }

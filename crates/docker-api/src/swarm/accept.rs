@@ -11,14 +11,15 @@ use stack_model::spec::{
     SelinuxOptions, ServiceMode, ServiceSpec, UpdateOrder, UpdatePolicy, VolumeSpec,
 };
 use stack_model::{FileKind, FileReference, Milliseconds, ServiceKey, ServiceName, SharedFile, StackSpec};
-use stack_oci::{Protocol, Ulimit};
+use stack_oci::{Protocol, Reference, Ulimit};
 use stack_planner::State;
 
-use super::describe;
 use super::documents as docker;
 use super::files;
-use super::names::{IMAGE, NAMESPACE, SERVICE_NAME};
+use super::former::{is_rolled_back, restore_references};
+use super::names::{ALONE, IMAGE, NAMESPACE, OWN_NAME};
 use super::refused::Refused;
+use super::{check, describe};
 use crate::encode::network::between_id;
 use crate::encode::text::identifier;
 
@@ -56,6 +57,15 @@ fn unsupported(is_given: bool, what: &str) -> Outcome<()> {
     if is_given { Err(Refused::NotSupported(format!("{what} is not supported by this cluster"))) } else { Ok(()) }
 }
 
+/// Swarm writes a pinned image as `NAME:TAG@DIGEST`.
+fn image(text: &str) -> Outcome<Image> {
+    let reference: Reference = text.parse().map_err(|error| Refused::of("Image", error))?;
+    Ok(match text.rsplit_once('@').filter(|_| reference.tag().is_some()) {
+        Some((name, digest)) => Image { reference: name.to_owned(), digest: digest.parse().ok() },
+        None => Image { reference: text.to_owned(), digest: None },
+    })
+}
+
 /// A service with an image and defaults.
 fn blank(image: &str) -> Outcome<ServiceSpec> {
     let minimal = serde_json::json!({
@@ -69,7 +79,7 @@ fn blank(image: &str) -> Outcome<ServiceSpec> {
 pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docker::ServiceSpec) -> Outcome<bool> {
     let key = ServiceKey { stack: stack.name.clone(), service: name.clone() };
     let present = state.services.get(&key).filter(|service| !service.removing);
-    let old = present.map(|service| describe::service(&key, service)).unwrap_or_default();
+    let old = present.map(|service| describe::service(&key, &service.spec, &service.task_spec)).unwrap_or_default();
     let template = &new.task_template;
     unsupported(template.plugin_spec.is_some() || !matches!(template.runtime.as_str(), "" | "container"), "a plugin")?;
     unsupported(template.network_attachment_spec.is_some(), "NetworkAttachmentSpec")?;
@@ -77,21 +87,33 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
     if container.image.is_empty() {
         return Err(Refused::Invalid("ContainerSpec: image reference must be provided".to_owned()));
     }
-    let mut spec = match stack.services.get(name) {
-        Some(spec) => spec.clone(),
-        None => blank(&container.image)?,
+    check::container(&container)?;
+    let mut spec = match (present, stack.services.get(name).cloned()) {
+        // The stack still has the version that failed. The client has read the one that runs.
+        (Some(present), Some(wanted)) if is_rolled_back(present, &wanted) => {
+            restore_references(state, stack, &present.spec, &present.task_spec)?;
+            (*present.spec).clone()
+        }
+        (_, Some(wanted)) => wanted,
+        (_, None) => blank(&container.image)?,
     };
     let mut putting = Putting { state, stack };
     putting.container(&mut spec, &old.task_template.container_spec.clone().unwrap_or_default(), &container)?;
     putting.template(&mut spec, &key, &old.task_template, template)?;
     changed!(old, new, labels => {
-        let shown = |label: &String| *label == NAMESPACE || *label == IMAGE;
         // Marks are not shown, so they are not sent back.
-        spec.labels.retain(|label, _| !old.labels.contains_key(label) && !shown(label));
-        let given = new.labels.iter().filter(|(label, _)| !shown(label));
+        let is_mark = |label: &String| label == OWN_NAME || label == ALONE;
+        let image = &spec.container.image.reference;
+        let is_derived = |label: &String, value: &String| label == NAMESPACE || (label == IMAGE && value == image);
+        spec.labels.retain(|label, _| is_mark(label));
+        let given = new.labels.iter().filter(|(label, value)| !is_mark(label) && !is_derived(label, value));
         spec.labels.extend(given.map(|(label, value)| (label.clone(), value.clone())));
     });
     changed!(old, new, mode => spec.mode = mode(&new.mode)?);
+    // Clients send the default of services for jobs, too.
+    if spec.mode.is_job() && spec.restart.condition == RestartCondition::Any {
+        spec.restart.condition = RestartCondition::OnFailure;
+    }
     changed!(old, new, update_config => {
         spec.update = new.update_config.as_ref().map(update).transpose()?.unwrap_or_default();
     });
@@ -135,6 +157,11 @@ pub fn forget_unused(stack: &mut StackSpec) {
 }
 
 fn mode(mode: &docker::Mode) -> Outcome<ServiceMode> {
+    let given =
+        [mode.replicated.is_some(), mode.global.is_some(), mode.replicated_job.is_some(), mode.global_job.is_some()];
+    if given.into_iter().filter(|given| *given).count() > 1 {
+        return Err(Refused::of("Mode", "must specify only one service mode"));
+    }
     if mode.global.is_some() {
         return Ok(ServiceMode::Global);
     }
@@ -274,6 +301,7 @@ impl Putting<'_> {
         let before = std::mem::take(&mut spec.networks);
         for one in wanted {
             unsupported(!one.driver_opts.is_empty(), "DriverOpts of a network")?;
+            unsupported(is(&one.target, "bridge"), "a service on the network `bridge`")?;
             let missing = || Refused::NotFound { kind: "network", name: one.target.clone() };
             let known = self.state.networks.keys().find(|name| **name == one.target || between_id(name) == one.target);
             let name = known.ok_or_else(missing)?;
@@ -311,11 +339,11 @@ impl Putting<'_> {
     ) -> Outcome<()> {
         let spec = &mut service.container;
         unsupported(!matches!(new.isolation.as_str(), "" | "default"), "Isolation")?;
-        changed!(old, new, image => spec.image = Image { reference: new.image.clone(), digest: None });
+        changed!(old, new, image => spec.image = image(&new.image)?);
         changed!(old, new, labels => {
-            let name = spec.labels.remove_entry(SERVICE_NAME);
+            let name = spec.labels.remove_entry(OWN_NAME);
             spec.labels = new.labels.clone();
-            spec.labels.remove(NAMESPACE);
+            spec.labels.retain(|label, _| label != NAMESPACE && label != OWN_NAME);
             spec.labels.extend(name);
         });
         changed!(old, new, command => spec.entrypoint = Some(new.command.clone()).filter(|words| !words.is_empty()));
@@ -339,7 +367,9 @@ impl Putting<'_> {
             spec.stop_grace_period = new.stop_grace_period.map(|grace| span("StopGracePeriod", grace)).transpose()?;
         });
         changed!(old, new, healthcheck => spec.healthcheck = new.healthcheck.as_ref().map(healthcheck).transpose()?);
-        changed!(old, new, hosts => spec.extra_hosts = new.hosts.iter().map(|line| host(line)).collect::<Outcome<_>>()?);
+        changed!(old, new, hosts => {
+            spec.extra_hosts = new.hosts.iter().map(|line| hosts(line)).collect::<Outcome<Vec<_>>>()?.concat();
+        });
         changed!(old, new, dns_config => {
             let dns = new.dns_config.clone().unwrap_or_default();
             let address = |text: &String| {
@@ -421,7 +451,7 @@ impl Putting<'_> {
                 }
             }
             "image" => MountSource::Image {
-                image: Image { reference: mount.source.clone(), digest: None },
+                image: image(&mount.source)?,
                 subpath: mount.image_options.as_ref().and_then(|options| text(&options.subpath)),
             },
             other => {
@@ -472,7 +502,12 @@ impl Putting<'_> {
                     return Err(Refused::Conflict(message));
                 }
                 None => {
-                    let shared = SharedFile { name: Some(file.name.clone()), external: true, ..SharedFile::default() };
+                    let shared = SharedFile {
+                        name: Some(file.name.clone()),
+                        external: true,
+                        template: file.template,
+                        ..SharedFile::default()
+                    };
                     self.stack.files_mut(kind).insert(file.name.clone(), shared);
                     file.name.clone()
                 }
@@ -587,13 +622,12 @@ fn healthcheck(check: &docker::Healthcheck) -> Outcome<Healthcheck> {
     })
 }
 
-/// `ADDRESS NAME`, or `NAME:ADDRESS` of old clients.
-fn host(line: &str) -> Outcome<(String, String)> {
-    let found = match line.split_once(char::is_whitespace) {
-        Some((address, name)) => Some((name.trim(), address)),
-        None => line.split_once(':'),
-    };
-    let (name, address) =
+/// `ADDRESS NAME…`, or `NAME:ADDRESS` of old clients.
+fn hosts(line: &str) -> Outcome<Vec<(String, String)>> {
+    let found =
+        line.split_once(char::is_whitespace).map(|(address, names)| (names, address)).or_else(|| line.split_once(':'));
+    let found = found.filter(|(_, address)| *address == "host-gateway" || address.parse::<IpAddr>().is_ok());
+    let (names, address) =
         found.ok_or_else(|| Refused::of("Hosts", format_args!("expected `ADDRESS NAME`, not `{line}`")))?;
-    Ok((name.to_owned(), address.to_owned()))
+    Ok(names.split_whitespace().map(|name| (name.to_owned(), address.to_owned())).collect())
 }

@@ -7,6 +7,7 @@ use stack_planner::State;
 
 use super::describe::nanoseconds;
 use crate::cluster::Membership;
+use crate::decode::json::member;
 use crate::encode::text::milliseconds;
 
 /// The authority of the cluster.
@@ -41,9 +42,9 @@ pub fn document(state: &State) -> Value {
         "Spec": {
             "Name": "default",
             "Labels": {},
-            "Orchestration": {"TaskHistoryRetentionLimit": 5},
-            "Raft": {"SnapshotInterval": 10000, "LogEntriesForSlowFollowers": 500, "ElectionTick": 10, "HeartbeatTick": 1},
-            "Dispatcher": {"HeartbeatPeriod": nanoseconds(Milliseconds::from_seconds(5))},
+            "Orchestration": {"TaskHistoryRetentionLimit": stack_planner::HISTORY},
+            "Raft": {},
+            "Dispatcher": {},
             "CAConfig": {"NodeCertExpiry": nanoseconds(CERTIFICATE)},
             "TaskDefaults": {},
             "EncryptionConfig": {"AutoLockManagers": false},
@@ -54,6 +55,18 @@ pub fn document(state: &State) -> Value {
         "SubnetSize": 22,
         "DataPathPort": 4789,
     })
+}
+
+/// The first setting of a client's `Spec` that the cluster does not have. Zero values ask for nothing.
+pub fn other_setting(wanted: &Value, present: &Value) -> Option<String> {
+    match wanted {
+        Value::Object(members) => members.iter().find_map(|(name, value)| {
+            let below = other_setting(value, member(present, name).unwrap_or(&Value::Null))?;
+            Some(format!(".{name}{below}"))
+        }),
+        _ if wanted == present || [Value::Null, json!(0), json!(""), json!(false), json!([])].contains(wanted) => None,
+        _ => Some(String::new()),
+    }
 }
 
 /// What `/info` says on a controller.

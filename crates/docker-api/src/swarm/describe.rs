@@ -9,10 +9,9 @@ use stack_model::spec::{
     UpdatePolicy,
 };
 use stack_model::{FileKind, Milliseconds, ServiceKey, TaskFile, TaskSpec};
-use stack_planner::state::Service;
 
 use super::documents as docker;
-use super::names::{ALONE, IMAGE, NAMESPACE, OWN_NAME, SERVICE_NAME, file_id, service_name};
+use super::names::{ALONE, IMAGE, NAMESPACE, OWN_NAME, file_id, service_name};
 use crate::encode::network::between_id;
 use crate::encode::text::{identifier, signed};
 
@@ -38,16 +37,15 @@ pub fn labels(key: &ServiceKey, spec: &ServiceSpec) -> BTreeMap<String, String> 
     labels.remove(OWN_NAME);
     if labels.remove(ALONE).is_none() {
         labels.insert(NAMESPACE.to_owned(), key.stack.to_string());
-        labels.insert(IMAGE.to_owned(), spec.container.image.reference.clone());
+        labels.entry(IMAGE.to_owned()).or_insert_with(|| spec.container.image.reference.clone());
     }
     labels
 }
 
 /// What a service is to be.
-pub fn service(key: &ServiceKey, service: &Service) -> docker::ServiceSpec {
-    let spec = &service.spec;
+pub fn service(key: &ServiceKey, spec: &ServiceSpec, task_spec: &TaskSpec) -> docker::ServiceSpec {
     let alone = spec.labels.contains_key(ALONE);
-    let mut task_template = task(&service.task_spec, key, alone);
+    let mut task_template = task(task_spec, key, alone);
     task_template.placement = Some(placement(&spec.placement));
     task_template.runtime = "container".to_owned();
     let mode = match spec.mode {
@@ -215,7 +213,7 @@ fn container(spec: &TaskSpec, stack: Option<&ServiceKey>) -> docker::ContainerSp
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
     let environment = container.environment.iter().map(|(name, value)| format!("{name}={value}"));
     let mut labels = container.labels.clone();
-    labels.remove(SERVICE_NAME);
+    labels.remove(OWN_NAME);
     labels.extend(stack.map(|key| (NAMESPACE.to_owned(), key.stack.to_string())));
     let capability = |name: &String| if name == "ALL" { name.clone() } else { format!("CAP_{name}") };
     let dns = docker::DnsConfig {
@@ -306,10 +304,12 @@ fn healthcheck(check: &Healthcheck) -> docker::Healthcheck {
 fn mount(mount: &stack_model::spec::Mount, spec: &TaskSpec) -> docker::Mount {
     let base = docker::Mount { target: mount.target.clone(), read_only: mount.read_only, ..docker::Mount::default() };
     match &mount.source {
-        MountSource::Bind { path, create_host_path, propagation, .. } => {
+        MountSource::Bind { path, create_host_path, propagation, non_recursive, writable_below, .. } => {
             let options = docker::BindOptions {
                 propagation: propagation.clone().unwrap_or_default(),
                 create_mountpoint: *create_host_path,
+                non_recursive: *non_recursive,
+                read_only_non_recursive: *writable_below,
                 ..docker::BindOptions::default()
             };
             docker::Mount {

@@ -4,11 +4,12 @@ use std::collections::BTreeMap;
 
 use base64::Engine as _;
 use serde::Serialize;
-use stack_model::{ContentId, FileKind, StackName, Timestamp};
+use stack_model::{ContentId, FileKind, StackName, Stamp, Timestamp};
 use stack_planner::State;
 use stack_planner::files::full_name;
 
-use super::names::{NAMESPACE, file_id};
+use super::documents::Driver;
+use super::names::{NAMESPACE, TEMPLATE, file_id};
 use super::refused::Refused;
 use super::{Version, is_meant};
 use crate::decode::{DecodeError, Filters};
@@ -25,6 +26,10 @@ pub struct File {
     pub stack: Option<StackName>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
+    /// Placeholders in it are filled in for each task.
+    pub template: bool,
+    /// The last change of its labels.
+    pub stamp: Stamp,
     content: ContentId,
     created_at: Timestamp,
 }
@@ -42,7 +47,9 @@ pub fn all(state: &State, kind: FileKind) -> Vec<File> {
         id: file_id(kind, name, &file.content),
         name: name.clone(),
         stack: None,
-        labels: file.labels.clone(),
+        labels: file.labels.clone().into_iter().filter(|(label, _)| label != TEMPLATE).collect(),
+        template: file.labels.contains_key(TEMPLATE),
+        stamp: file.stamp,
         content: file.content.clone(),
         created_at: file.created_at,
     });
@@ -52,7 +59,17 @@ pub fn all(state: &State, kind: FileKind) -> Vec<File> {
             let mut labels = file.labels.clone();
             labels.insert(NAMESPACE.to_owned(), stack.to_string());
             let id = file_id(kind, &name, &content);
-            Some(File { id, name, stack: Some(stack.clone()), labels, content, created_at: present.updated_at })
+            let (template, stamp) = (file.template, Stamp { revision: present.revision, time: present.updated_at });
+            Some(File {
+                id,
+                name,
+                stack: Some(stack.clone()),
+                labels,
+                template,
+                stamp,
+                content,
+                created_at: present.created_at,
+            })
         })
     });
     by_hand.chain(of_stacks).collect()
@@ -91,20 +108,22 @@ struct Spec {
     labels: BTreeMap<String, String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     data: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    templating: Option<Driver>,
 }
 
 /// Its document. Nobody is shown what a secret holds.
 pub fn document(state: &State, kind: FileKind, file: File) -> Document {
     let content = file.content(state).filter(|_| kind == FileKind::Config);
-    let time = milliseconds(file.created_at.0);
     Document {
         id: file.id,
-        version: Version { index: file.created_at.0 },
-        created_at: time.clone(),
-        updated_at: time,
+        version: Version { index: file.stamp.revision },
+        created_at: milliseconds(file.created_at.0),
+        updated_at: milliseconds(file.created_at.max(file.stamp.time).0),
         spec: Spec {
             name: file.name,
             labels: file.labels,
+            templating: file.template.then(|| Driver { name: "golang".to_owned(), ..Driver::default() }),
             data: content.map(|content| base64::engine::general_purpose::STANDARD.encode(content)),
         },
     }

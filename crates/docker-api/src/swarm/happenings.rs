@@ -3,12 +3,14 @@
 use std::collections::HashMap;
 
 use bollard_stubs::models::EventMessageTypeEnum as Type;
-use stack_model::event::{Action, EventKind, NodeAction, UpdateProgress};
-use stack_model::{FileKind, ServiceKey};
+use stack_model::event::{Action, EventKind, NodeAction};
+use stack_model::{FileKind, ServiceKey, ServiceSpec};
 use stack_planner::State;
 use stack_planner::events::between;
 
+use super::describe;
 use super::names::service_name;
+use super::services::update_state;
 use crate::encode::event::{Message, of_cluster};
 use crate::encode::network::between_id;
 
@@ -20,6 +22,19 @@ const fn action(action: Action) -> Option<&'static str> {
         Action::Removing => Some("remove"),
         Action::Removed => None,
     }
+}
+
+/// The changes that Swarm's events name.
+fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<(&'static str, String)> {
+    let mut found = Vec::new();
+    if let Some((old, new)) = old.mode.slots().zip(new.mode.slots()).filter(|(old, new)| old != new) {
+        found.extend([("replicas.old", old.to_string()), ("replicas.new", new.to_string())]);
+    }
+    let (old, new) = (&old.container.image, &new.container.image);
+    if old != new {
+        found.extend([("image.old", describe::image(old)), ("image.new", describe::image(new))]);
+    }
+    found
 }
 
 /// What happened between two states. Tasks have no events: their containers have them on their hosts.
@@ -44,18 +59,18 @@ pub fn messages(before: &State, after: &State) -> Vec<Message> {
         match &event.kind {
             EventKind::Service { service: key, action: one } => {
                 let (id, name) = service(key);
-                tell(Type::SERVICE, action(*one)?, id, vec![("name", name)])
+                let mut attributes = vec![("name", name)];
+                if let Some((old, new)) = before.services.get(key).zip(after.services.get(key)) {
+                    attributes.extend(differences(&old.spec, &new.spec));
+                }
+                tell(Type::SERVICE, action(*one)?, id, attributes)
             }
-            EventKind::Update { service: key, state, .. } => {
+            EventKind::Update { service: key, .. } => {
                 let (id, name) = service(key);
-                let state = match state {
-                    UpdateProgress::Started => "updating",
-                    UpdateProgress::Completed => "completed",
-                    UpdateProgress::Paused => "paused",
-                    UpdateProgress::RollingBack => "rollback_started",
-                    UpdateProgress::RolledBack => "rollback_completed",
-                };
-                tell(Type::SERVICE, "update", id, vec![("name", name), ("updatestate.new", state.to_owned())])
+                let word = |state: &State| Some(update_state(state.services.get(key)?)?.0.to_owned());
+                let states = [("updatestate.old", word(before)), ("updatestate.new", word(after))];
+                let known = states.into_iter().filter_map(|(name, word)| Some((name, word?)));
+                tell(Type::SERVICE, "update", id, known.chain([("name", name)]).collect())
             }
             EventKind::Node { node, name, action } => {
                 let (word, more) = match action {
@@ -64,6 +79,9 @@ pub fn messages(before: &State, after: &State) -> Vec<Message> {
                     NodeAction::Down => ("update", Some(("state.new", "down"))),
                     NodeAction::Drained => ("update", Some(("availability.new", "drain"))),
                     NodeAction::Activated => ("update", Some(("availability.new", "active"))),
+                    NodeAction::Paused => ("update", Some(("availability.new", "pause"))),
+                    NodeAction::Promoted => ("update", Some(("role.new", "manager"))),
+                    NodeAction::Demoted => ("update", Some(("role.new", "worker"))),
                     NodeAction::Labeled => ("update", None),
                     NodeAction::Removed => ("remove", None),
                 };

@@ -1,12 +1,15 @@
 //! Pure. The cluster as Docker Swarm's API shows it, and what that API asks of it.
 
 pub mod accept;
+mod check;
 pub mod cluster;
 pub mod constraint;
 pub mod describe;
 pub mod documents;
 pub mod files;
+pub mod former;
 pub mod happenings;
+pub mod listing;
 pub mod names;
 pub mod nodes;
 pub mod refused;
@@ -35,6 +38,19 @@ fn know(filters: &Filters, known: &[&str]) -> Result<(), DecodeError> {
         Some(name) => Err(DecodeError::Filter { name: name.to_owned() }),
         None => Ok(()),
     }
+}
+
+/// Refuses values that a filter does not have.
+fn know_values(filters: &Filters, name: &'static str, known: &[&str]) -> Result<(), DecodeError> {
+    match filters.values(name).iter().find(|value| !known.contains(&value.as_str())) {
+        Some(value) => Err(DecodeError::FilterValue { name, value: value.chars().take(80).collect() }),
+        None => Ok(()),
+    }
+}
+
+/// Whether a text is one of the values of a filter, if there are any.
+fn is_among(values: &[String], text: &str) -> bool {
+    values.is_empty() || values.iter().any(|value| value == text)
 }
 
 /// Whether a text begins like one of the values of a filter, if there are any.

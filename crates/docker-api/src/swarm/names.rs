@@ -3,18 +3,15 @@
 use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
+pub use stack_model::swarm::{NAMESPACE, OWN_NAME, service_name};
 use stack_model::{ContentId, FileKind, ServiceKey, ServiceName, StackName, TaskId};
-use stack_planner::State;
-use stack_planner::state::Service;
 
-/// The stack of an object.
-pub const NAMESPACE: &str = "com.docker.stack.namespace";
 /// The image as the stack file has it.
 pub const IMAGE: &str = "com.docker.stack.image";
-/// The name of a service that is not `STACK_SERVICE`. Kept among its labels, and not shown.
-pub const OWN_NAME: &str = "stack.docker.name";
 /// A service without a stack, for clients: it has one of its own. Kept among its labels, and not shown.
 pub const ALONE: &str = "stack.docker.alone";
+/// A secret or config that is a template. Kept among its labels, and not shown.
+pub const TEMPLATE: &str = "stack.docker.template";
 
 /// An id of Swarm's form, always the same for these words.
 fn id(words: &[&str]) -> String {
@@ -33,33 +30,13 @@ pub fn waiting_id(service: &str, number: u32) -> String {
     id(&["waiting", service, &number.to_string()])
 }
 
-/// The name of a service.
-pub fn service_name(key: &ServiceKey, labels: &BTreeMap<String, String>) -> String {
-    labels.get(OWN_NAME).cloned().unwrap_or_else(|| format!("{}_{}", key.stack, key.service))
-}
-
-/// The name of its service, among the labels of a container.
-pub const SERVICE_NAME: &str = "com.docker.swarm.service.name";
-
-/// Why a service is not found.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Missing {
-    /// There is none.
-    None,
-    /// Several ids begin so.
-    Ambiguous(usize),
-}
-
-/// A service by its id, its name, or the beginning of its id.
-pub fn find_service<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Service), Missing> {
-    if let Some(found) = state.services.iter().find(|(key, service)| service_name(key, &service.spec.labels) == text) {
-        return Ok(found);
-    }
-    let mut found = state.services.iter().filter(|(key, _)| !text.is_empty() && key.docker_id().starts_with(text));
-    match (found.next(), found.count()) {
-        (None, _) => Err(Missing::None),
-        (Some(one), 0) => Ok(one),
-        (Some(_), others) => Err(Missing::Ambiguous(others + 1)),
+/// Whether a service has this name. Allocates nothing: it is asked of every service.
+pub fn is_named(key: &ServiceKey, labels: &BTreeMap<String, String>, name: &str) -> bool {
+    match labels.get(OWN_NAME) {
+        Some(own) => own == name,
+        None => {
+            name.strip_prefix(key.stack.as_str()).and_then(|rest| rest.strip_prefix('_')) == Some(key.service.as_str())
+        }
     }
 }
 
@@ -75,7 +52,8 @@ pub struct Place {
 /// Finds the place of a service with this name, in the stack that its label names. None: the name cannot be one.
 pub fn place(name: &str, namespace: Option<&str>, taken: impl Fn(&StackName) -> bool) -> Option<Place> {
     let mark = BTreeMap::from([(OWN_NAME.to_owned(), name.to_owned())]);
-    if let Some(stack) = namespace.and_then(|namespace| namespace.parse::<StackName>().ok()) {
+    if let Some(namespace) = namespace {
+        let stack: StackName = namespace.parse().ok()?;
         let rest = name.strip_prefix(stack.as_str()).and_then(|rest| rest.strip_prefix('_'));
         if let Some(service) = rest.and_then(|rest| rest.parse::<ServiceName>().ok()) {
             return Some(Place { key: ServiceKey { stack, service }, marks: BTreeMap::new() });
@@ -105,6 +83,7 @@ mod tests {
         assert_eq!(place("web", Some("shop")), Some(("shop/web".to_owned(), 1)));
         assert_eq!(place("Web", None), Some(("web/Web".to_owned(), 2)));
         assert_eq!(place("taken", None), Some(("taken-2/taken".to_owned(), 2)));
+        assert_eq!(place("Shop_web", Some("Shop")), None);
         assert_eq!(place("a b", None), None);
         assert_eq!(place("", None), None);
     }

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
-use stack_model::{Availability, Node, NodeId, NodeRole, Readiness};
+use stack_model::{Node, NodeId, NodeRole, Readiness};
 use stack_planner::State;
 
 use super::refused::Refused;
-use super::{Version, is_meant};
+use super::{Version, is_among, is_meant};
 use crate::decode::{DecodeError, Filters};
 use crate::encode::text::{milliseconds, signed};
 
@@ -108,7 +108,8 @@ pub fn find<'a>(state: &'a State, text: &str, own: NodeId) -> Result<&'a Node, R
     if text == "self" {
         return state.nodes.get(&own).ok_or_else(missing);
     }
-    if let Some(node) = state.nodes.values().find(|node| node.id.to_string() == text || node.name == text) {
+    let by_id = text.parse::<NodeId>().ok().and_then(|id| state.nodes.get(&id));
+    if let Some(node) = by_id.or_else(|| state.nodes.values().find(|node| node.name == text)) {
         return Ok(node);
     }
     let mut found = state.nodes.values().filter(|node| !text.is_empty() && node.id.to_string().starts_with(text));
@@ -125,11 +126,7 @@ pub fn spec(node: &Node) -> Spec {
         name: String::new(),
         labels: node.labels.clone(),
         role: role(node).to_owned(),
-        availability: match node.availability {
-            Availability::Active => "active",
-            Availability::Drain => "drain",
-        }
-        .to_owned(),
+        availability: node.availability.as_str().to_owned(),
     }
 }
 
@@ -140,15 +137,6 @@ const fn role(node: &Node) -> &'static str {
     }
 }
 
-/// The number that a change of a node must name. Nothing else of it is changed by users.
-pub fn version(node: &Node) -> u64 {
-    use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-    let mut hasher = DefaultHasher::new();
-    (&node.labels, node.availability == Availability::Drain).hash(&mut hasher);
-    // Clients keep numbers with 53 bits.
-    hasher.finish() >> 12
-}
-
 /// Its document.
 pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document {
     let is_ready = node.readiness == Readiness::Ready;
@@ -156,9 +144,9 @@ pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document 
     let plugin = |r#type, name| Plugin { r#type, name };
     Document {
         id: node.id.to_string(),
-        version: Version { index: version(node) },
+        version: Version { index: node.stamp.revision },
         created_at: milliseconds(node.joined_at.0),
-        updated_at: milliseconds(node.readiness_since.0),
+        updated_at: milliseconds(node.readiness_since.max(node.stamp.time).0),
         spec: spec(node),
         description: Description {
             // People know it by this name, which is unique.
@@ -205,19 +193,17 @@ pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document 
 /// The documents of those that filters ask for.
 pub fn list(state: &State, filters: &Filters, leader: Option<NodeId>) -> Result<Vec<Document>, DecodeError> {
     super::know(filters, &["id", "name", "label", "node.label", "role", "membership"])?;
+    super::know_values(filters, "role", &["manager", "worker"])?;
+    super::know_values(filters, "membership", &["accepted", "pending"])?;
     let meant = |node: &&Node| {
-        let one_of = |name: &str, value: &str| {
-            let values = filters.values(name);
-            values.is_empty() || values.iter().any(|one| one == value)
-        };
         let has = |wanted: &String| match wanted.split_once('=') {
             None => node.labels.contains_key(wanted),
             Some((key, value)) => node.labels.get(key).is_some_and(|found| found == value),
         };
         is_meant(filters.values("id"), &node.id.to_string())
             && is_meant(filters.values("name"), &node.name)
-            && one_of("role", role(node))
-            && one_of("membership", "accepted")
+            && is_among(filters.values("role"), role(node))
+            && is_among(filters.values("membership"), "accepted")
             && filters.values("node.label").iter().all(has)
             && filters.match_labels(|label| node.description.engine_labels.get(label).map(String::as_str))
     };

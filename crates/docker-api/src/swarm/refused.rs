@@ -50,9 +50,8 @@ impl Refused {
     pub const fn status(&self) -> StatusCode {
         match self {
             Self::NotFound { .. } => StatusCode::NOT_FOUND,
-            Self::Ambiguous { .. } | Self::Invalid(_) => StatusCode::BAD_REQUEST,
+            Self::Ambiguous { .. } | Self::Invalid(_) | Self::NotSupported(_) => StatusCode::BAD_REQUEST,
             Self::Exists { .. } | Self::OutOfSequence | Self::Conflict(_) => StatusCode::CONFLICT,
-            Self::NotSupported(_) => StatusCode::NOT_IMPLEMENTED,
         }
     }
 

@@ -1,14 +1,16 @@
 //! Pure. Services.
 
 use serde::Serialize;
-use stack_model::{ServiceKey, TaskSpec};
-use stack_planner::state::{Service, Update, UpdateState};
+use stack_model::spec::EndpointMode;
+use stack_model::{ServiceKey, TaskSpec, Timestamp};
+use stack_planner::state::{Service, UpdateState};
 use stack_planner::{State, service_status};
 
 use super::documents::{EndpointSpec, Port, ServiceSpec};
-use super::names::{Missing, find_service, service_name};
+use super::former::former;
+use super::names::{is_named, service_name};
 use super::refused::Refused;
-use super::{Version, describe, is_meant};
+use super::{Version, describe, is_among, is_meant};
 use crate::decode::{DecodeError, Filters};
 use crate::encode::network::between_id;
 use crate::encode::text::milliseconds;
@@ -65,6 +67,8 @@ struct VirtualAddress {
 struct UpdateStatus {
     state: &'static str,
     started_at: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    completed_at: Option<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     message: String,
 }
@@ -78,17 +82,33 @@ struct Status {
 }
 
 /// The number that a change of a service must name.
-pub const fn version(service: &Service) -> u64 {
-    service.version
+pub fn version(service: &Service) -> u64 {
+    service.record.as_ref().map_or(service.version, |record| record.stamp.revision)
+}
+
+/// Its creation and its last change. Those of its stack stand in where an earlier release recorded none.
+pub fn times(state: &State, key: &ServiceKey, service: &Service) -> (Timestamp, Timestamp) {
+    let own = service.record.as_ref().map(|record| (record.created_at, record.stamp.time));
+    own.or_else(|| state.stacks.get(&key.stack).map(|stack| (stack.created_at, stack.updated_at))).unwrap_or_default()
+}
+
+/// A service by its name. One whose tasks end after its removal is gone for clients.
+pub fn named<'a>(state: &'a State, name: &str) -> Option<(&'a ServiceKey, &'a Service)> {
+    state.services.iter().find(|(key, service)| !service.removing && is_named(key, &service.spec.labels, name))
 }
 
 /// A service by its id, its name or the beginning of its id.
 pub fn find<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Service), Refused> {
-    let kind = "service";
-    find_service(state, text).map_err(|missing| match missing {
-        Missing::None => Refused::NotFound { kind, name: text.to_owned() },
-        Missing::Ambiguous(count) => Refused::Ambiguous { kind, name: text.to_owned(), count },
-    })
+    let mut by_id = state.services_by_id(text).filter(|(_, service)| !text.is_empty() && !service.removing);
+    let (first, others) = (by_id.next(), by_id.count());
+    if let Some(found) = first.filter(|(key, _)| key.docker_id() == text).or_else(|| named(state, text)) {
+        return Ok(found);
+    }
+    match (first, others) {
+        (Some(found), 0) => Ok(found),
+        (Some(_), _) => Err(Refused::Ambiguous { kind: "service", name: text.to_owned(), count: others + 1 }),
+        (None, _) => Err(Refused::NotFound { kind: "service", name: text.to_owned() }),
+    }
 }
 
 /// Its address with the length of the subnet, as Swarm writes it.
@@ -108,24 +128,31 @@ fn virtual_addresses(state: &State, key: &ServiceKey, spec: &TaskSpec) -> Vec<Vi
     spec.networks.keys().filter_map(address).collect()
 }
 
-fn update(update: &Update) -> UpdateStatus {
-    let (state, message) = match &update.state {
-        UpdateState::Rolling => ("updating", "update in progress"),
-        UpdateState::RollingBack { reason } => ("rollback_started", reason.as_str()),
-        UpdateState::Paused { reason } => ("paused", reason.as_str()),
-        UpdateState::RolledBack { reason } => ("rollback_completed", reason.as_str()),
-    };
-    UpdateStatus { state, started_at: milliseconds(update.started_at.0), message: message.to_owned() }
+/// Swarm's word for the state of the last update, and its message.
+pub fn update_state(service: &Service) -> Option<(&'static str, &str)> {
+    Some(match service.update.as_ref().map(|update| &update.state) {
+        None => service.record.as_ref()?.rollout.map(|_| ("completed", "update completed"))?,
+        Some(UpdateState::Rolling) => ("updating", "update in progress"),
+        Some(UpdateState::RollingBack { reason }) => ("rollback_started", reason),
+        Some(UpdateState::Paused { reason }) => ("paused", reason),
+        Some(UpdateState::RolledBack { reason }) => ("rollback_completed", reason),
+    })
+}
+
+fn update(service: &Service) -> Option<UpdateStatus> {
+    // A client that waits for a job would take a completed update for its end.
+    let (state, message) = update_state(service).filter(|_| !service.spec.mode.is_job())?;
+    let (started, completed) = service.record.as_ref().and_then(|record| record.rollout).unzip();
+    let started = service.update.as_ref().map(|update| update.started_at).or(started)?;
+    let completed_at = completed.map(|time| milliseconds(time.0));
+    Some(UpdateStatus { state, started_at: milliseconds(started.0), completed_at, message: message.to_owned() })
 }
 
 /// Its document.
 pub fn document(state: &State, key: &ServiceKey, service: &Service, with_status: bool) -> Document {
-    let stack = state.stacks.get(&key.stack);
+    let (created_at, updated_at) = times(state, key, service);
     let endpoint = describe::endpoint(&service.spec);
-    let previous = service.previous.as_ref().zip(service.previous_task_spec.as_ref()).map(|(spec, task_spec)| {
-        let before = Service { spec: spec.clone(), task_spec: task_spec.clone(), ..service.clone() };
-        describe::service(key, &before)
-    });
+    let previous = former(service).map(|(spec, task_spec)| describe::service(key, spec, task_spec));
     let status = || {
         let status = service_status(state, key)?;
         Some(Status { running_tasks: status.ready, desired_tasks: status.desired, completed_tasks: status.completed })
@@ -133,48 +160,51 @@ pub fn document(state: &State, key: &ServiceKey, service: &Service, with_status:
     Document {
         id: key.docker_id(),
         version: Version { index: version(service) },
-        created_at: milliseconds(stack.map_or(0, |stack| stack.created_at.0)),
-        updated_at: milliseconds(stack.map_or(0, |stack| stack.updated_at.0)),
-        spec: describe::service(key, service),
+        created_at: milliseconds(created_at.0),
+        updated_at: milliseconds(updated_at.0),
+        spec: describe::service(key, &service.spec, &service.task_spec),
         previous_spec: previous,
         endpoint: Endpoint {
             ports: endpoint.ports.clone(),
             spec: endpoint,
-            virtual_addresses: virtual_addresses(state, key, &service.task_spec),
+            virtual_addresses: match service.spec.endpoint_mode {
+                EndpointMode::Vip => virtual_addresses(state, key, &service.task_spec),
+                EndpointMode::Dnsrr => Vec::new(),
+            },
         },
-        update_status: service.update.as_ref().map(update),
+        update_status: update(service),
         service_status: if with_status { status() } else { None },
         job_status: service.spec.mode.is_job().then(|| JobStatus {
             job_iteration: Version { index: service.version },
-            last_execution: milliseconds(stack.map_or(0, |stack| stack.updated_at.0)),
+            last_execution: milliseconds(updated_at.0),
         }),
     }
 }
 
-/// The documents of those that filters ask for.
-pub fn list(state: &State, filters: &Filters, with_status: bool) -> Result<Vec<Document>, DecodeError> {
+/// Makes the document of a service if filters ask for it.
+pub fn lister(
+    state: &State,
+    filters: &Filters,
+    with_status: bool,
+) -> Result<impl Fn(&ServiceKey, &Service) -> Vec<Document>, DecodeError> {
     super::know(filters, &["id", "name", "label", "mode", "runtime"])?;
-    let meant = |(key, service): &(&ServiceKey, &Service)| {
+    let is_wanted = |key: &ServiceKey, service: &Service| {
         !service.removing
             && is_meant(filters.values("name"), &service_name(key, &service.spec.labels))
             && (filters.values("id").is_empty() || is_meant(filters.values("id"), &key.docker_id()))
+            && is_among(filters.values("mode"), service.spec.mode.as_str())
+            && is_among(filters.values("runtime"), "container")
+            && has_labels(filters, key, service)
     };
-    let of_kind = |document: &Document| {
-        let mode = &document.spec.mode;
-        let mode = match () {
-            () if mode.global.is_some() => "global",
-            () if mode.replicated_job.is_some() => "replicated-job",
-            () if mode.global_job.is_some() => "global-job",
-            () => "replicated",
-        };
-        let wanted = |name: &str, value: &str| {
-            let values = filters.values(name);
-            values.is_empty() || values.iter().any(|one| one == value)
-        };
-        let label = |name: &str| document.spec.labels.get(name).map(String::as_str);
-        wanted("mode", mode) && wanted("runtime", "container") && filters.match_labels(label)
-    };
-    let found = state.services.iter().filter(meant);
-    let documents = found.map(|(key, service)| document(state, key, service, with_status));
-    Ok(documents.filter(of_kind).collect())
+    Ok(move |key: &ServiceKey, service: &Service| {
+        Vec::from_iter(is_wanted(key, service).then(|| document(state, key, service, with_status)))
+    })
+}
+
+/// Whether a service has the labels that filters ask for.
+pub fn has_labels(filters: &Filters, key: &ServiceKey, service: &Service) -> bool {
+    filters.values("label").is_empty() || {
+        let labels = describe::labels(key, &service.spec);
+        filters.match_labels(|label| labels.get(label).map(String::as_str))
+    }
 }

@@ -8,12 +8,12 @@ use serde::Serialize;
 use serde_json::json;
 use serde_json::value::{RawValue, to_raw_value};
 use stack_model::{DesiredState, NodeId, Phase, ServiceKey, Slot, Task, TaskId, TaskSpec};
-use stack_planner::State;
 use stack_planner::state::Service;
+use stack_planner::{State, is_current};
 
 use super::names::{ALONE, service_name, waiting_id};
 use super::refused::Refused;
-use super::{Version, describe, is_meant, nodes, services};
+use super::{Version, describe, is_among, is_meant, nodes, services};
 use crate::decode::{DecodeError, Filters};
 use crate::encode::network::between_id;
 use crate::encode::text::milliseconds;
@@ -40,6 +40,8 @@ pub struct Document {
     desired_state: &'static str,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     networks_attachments: Vec<Attachment>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    job_iteration: Option<Version>,
 }
 
 #[derive(Debug, Clone, Serialize)]
@@ -78,6 +80,24 @@ struct Attachment {
     addresses: Vec<String>,
 }
 
+/// All states of Swarm's tasks.
+const STATES: [&str; 14] = [
+    "new",
+    "pending",
+    "assigned",
+    "accepted",
+    "preparing",
+    "ready",
+    "starting",
+    "running",
+    "complete",
+    "shutdown",
+    "failed",
+    "rejected",
+    "remove",
+    "orphaned",
+];
+
 /// Swarm's word for the state of a task.
 fn state_of(task: &Task) -> &'static str {
     match task.status.phase {
@@ -95,8 +115,16 @@ fn state_of(task: &Task) -> &'static str {
     }
 }
 
-const fn desired(task: &Task) -> &'static str {
+/// Swarm counts the slots of a job from 0, and leaves a 0 out.
+fn slot(number: u32, is_job: bool) -> Option<u32> {
+    Some(number.saturating_sub(is_job.into())).filter(|number| *number > 0)
+}
+
+fn desired(task: &Task, is_job: bool) -> &'static str {
+    let phase = task.status.phase;
     match task.desired {
+        DesiredState::Running if is_job && (phase == Phase::Complete || !phase.is_terminal()) => "complete",
+        DesiredState::Running if phase.is_terminal() => "shutdown",
         DesiredState::Running if task.held => "ready",
         DesiredState::Running => "running",
         DesiredState::Stopped => "shutdown",
@@ -150,7 +178,7 @@ impl<'a> Tasks<'a> {
             let options = json!({"com.docker.network.driver.overlay.vxlanid_list": network.vni.to_string()});
             raw(&json!({
                 "ID": between_id(name),
-                "Version": {"Index": network.generation},
+                "Version": {"Index": network.id},
                 "Spec": {
                     "Name": name,
                     "Labels": labels,
@@ -169,7 +197,10 @@ impl<'a> Tasks<'a> {
     /// The document of a task.
     pub fn document(&self, task: &'a Task) -> Document {
         let status = &task.status;
-        let failed = matches!(status.phase, Phase::Failed | Phase::Rejected | Phase::Lost);
+        let is_job = self.state.services.get(&task.service).is_some_and(|service| service.spec.mode.is_job());
+        // Swarm has a failed task for each restart. Here the task stays, and tells the last failure.
+        let restarts = state_of(task) == "starting" && status.restarts > 0;
+        let failed = restarts || matches!(status.phase, Phase::Failed | Phase::Rejected | Phase::Lost);
         let state = state_of(task);
         let message = status.message.clone().or_else(|| status.last_end.clone());
         let attachments = task.addresses.iter().filter_map(|(name, addresses)| {
@@ -181,24 +212,27 @@ impl<'a> Tasks<'a> {
             Some(Attachment { network: document, addresses: addresses.iter().filter_map(length).collect() })
         });
         let owned = task.spec.ports.iter().filter(|port| port.mode == stack_model::spec::PublishMode::Host);
+        let since = milliseconds(status.since.0);
         Document {
             id: task.id.to_string(),
             version: Version { index: task.revision },
             created_at: milliseconds(task.created_at.0),
-            updated_at: milliseconds(status.since.0),
+            updated_at: since.clone(),
             labels: BTreeMap::new(),
             spec: self.spec(&task.spec, &task.service),
             service: self.service(&task.service),
             slot: match task.slot {
-                Slot::Replica(number) => Some(number),
+                Slot::Replica(number) => slot(number, is_job),
                 Slot::Node(_) => None,
             },
             node: Some(task.node.to_string()),
             status: Status {
-                timestamp: milliseconds(status.since.0),
+                timestamp: since,
                 state,
                 message: match &message {
                     Some(message) if !failed => message.clone(),
+                    _ if matches!(state, "running" | "failed") => "started".to_owned(),
+                    _ if state == "complete" => "finished".to_owned(),
                     _ => state.to_owned(),
                 },
                 err: message.filter(|_| failed),
@@ -209,7 +243,8 @@ impl<'a> Tasks<'a> {
                 }),
                 port_status: PortStatus { ports: owned.map(describe::port).collect() },
             },
-            desired_state: desired(task),
+            desired_state: desired(task, is_job),
+            job_iteration: is_job.then_some(Version { index: task.spec_version }),
             networks_attachments: attachments.collect(),
         }
     }
@@ -218,11 +253,15 @@ impl<'a> Tasks<'a> {
     fn waiting(&self, key: &'a ServiceKey, service: &'a Service) -> Vec<Document> {
         let Some(unplaced) = &service.unplaced else { return Vec::new() };
         let Some(slots) = service.spec.mode.slots() else { return Vec::new() };
-        let active = self.state.tasks_of(key).filter(|task| task.is_active()).map(|task| task.slot);
+        let is_job = service.spec.mode.is_job();
+        let fills = |task: &&Task| {
+            task.is_active() || (is_job && task.status.phase == Phase::Complete && is_current(service, task))
+        };
+        let active = self.state.tasks_of(key).filter(fills).map(|task| task.slot);
         let active: BTreeSet<Slot> = active.collect();
         let free = (1..=slots).filter(|number| !active.contains(&Slot::Replica(*number)));
         let id = self.service(key);
-        let time = milliseconds(self.state.stacks.get(&key.stack).map_or(0, |stack| stack.updated_at.0));
+        let time = milliseconds(services::times(self.state, key, service).1.0);
         let document = |number| Document {
             id: waiting_id(&id, number),
             version: Version { index: service.version },
@@ -231,7 +270,7 @@ impl<'a> Tasks<'a> {
             labels: BTreeMap::new(),
             spec: self.spec(&service.task_spec, key),
             service: Arc::clone(&id),
-            slot: Some(number),
+            slot: slot(number, is_job),
             node: None,
             status: Status {
                 timestamp: time.clone(),
@@ -241,13 +280,14 @@ impl<'a> Tasks<'a> {
                 container_status: None,
                 port_status: PortStatus { ports: Vec::new() },
             },
-            desired_state: "running",
+            desired_state: if is_job { "complete" } else { "running" },
+            job_iteration: is_job.then_some(Version { index: service.version }),
             networks_attachments: Vec::new(),
         };
         free.take(usize::try_from(unplaced.count).unwrap_or(usize::MAX)).map(document).collect()
     }
 
-    /// All tasks of a service, the newest first.
+    /// All tasks of a service.
     fn all_of(&self, key: &'a ServiceKey, service: &'a Service) -> Vec<(Option<&'a Task>, Document)> {
         let waiting = self.waiting(key, service).into_iter().map(|document| (None, document));
         waiting.chain(self.state.tasks_of(key).map(|task| (Some(task), self.document(task)))).collect()
@@ -284,48 +324,47 @@ pub enum ListError {
     Refused(#[from] Refused),
 }
 
-/// The documents of the tasks that filters ask for. `own`: the node that `self` is.
-pub fn list(state: &State, filters: &Filters, own: NodeId) -> Result<Vec<Document>, ListError> {
+/// The tasks of the services that the filter `service` names. `None`: there is no such filter.
+pub fn of_named(state: &State, filters: &Filters, own: NodeId) -> Result<Option<Vec<Document>>, ListError> {
+    let named = filters.values("service").iter().map(|text| services::find(state, text));
+    let named: BTreeMap<&ServiceKey, &Service> = named.collect::<Result<_, _>>()?;
+    let documents = lister(state, filters, own)?;
+    Ok((!named.is_empty()).then(|| named.into_iter().flat_map(|(key, service)| documents(key, service)).collect()))
+}
+
+/// Makes the documents of a service's tasks that the other filters ask for. `own`: the node that `self` is.
+pub fn lister<'a>(
+    state: &'a State,
+    filters: &Filters,
+    own: NodeId,
+) -> Result<impl Fn(&'a ServiceKey, &'a Service) -> Vec<Document>, ListError> {
     super::know(filters, &["id", "name", "label", "service", "node", "desired-state", "runtime", "_up-to-date"])?;
-    let named = filters.values("service").iter().map(|text| services::find(state, text).map(|(key, _)| key));
-    let named: BTreeSet<&ServiceKey> = named.collect::<Result<_, _>>()?;
     let nodes = filters.values("node").iter().map(|text| nodes::find(state, text, own).map(|node| node.id));
     let nodes: BTreeSet<NodeId> = nodes.collect::<Result<_, _>>()?;
-    let states = filters.values("desired-state");
-    if let Some(wrong) = states.iter().find(|state| !matches!(state.as_str(), "running" | "shutdown" | "accepted")) {
-        return Err(DecodeError::FilterValue { name: "desired-state", value: wrong.chars().take(80).collect() }.into());
-    }
+    super::know_values(filters, "desired-state", &STATES)?;
     let recent = filters.values("_up-to-date").iter().any(|value| matches!(value.as_str(), "true" | "1"));
     let tasks = Tasks::new(state);
-    let mut found = Vec::new();
-    // Only what is asked for is looked at.
-    let chosen: Box<dyn Iterator<Item = (&ServiceKey, &Service)>> = if named.is_empty() {
-        Box::new(state.services.iter())
-    } else {
-        Box::new(named.iter().filter_map(|key| state.services.get_key_value(*key)))
-    };
-    for (key, service) in chosen {
+    Ok(move |key: &'a ServiceKey, service: &'a Service| {
+        let mut found = Vec::new();
         let name = service_name(key, &service.spec.labels);
-        let labels = describe::labels(key, &service.spec);
-        let label = |label: &str| labels.get(label).map(String::as_str);
-        if !filters.match_labels(label) {
-            continue;
+        if !is_among(filters.values("runtime"), "container") || !services::has_labels(filters, key, service) {
+            return found;
         }
         for (task, document) in tasks.all_of(key, service) {
-            let place = match (document.slot, &document.node) {
+            let place = || match (document.slot, &document.node) {
                 (Some(slot), _) => slot.to_string(),
                 (None, node) => node.clone().unwrap_or_default(),
             };
             let is_wanted = (nodes.is_empty() || task.is_some_and(|task| nodes.contains(&task.node)))
                 && is_meant(filters.values("id"), &document.id)
                 && (filters.values("name").is_empty()
-                    || is_meant(filters.values("name"), &format!("{name}.{place}.{}", document.id)))
-                && (states.is_empty() || states.iter().any(|state| state == document.desired_state))
-                && (!recent || task.is_none_or(|task| task.spec_version == service.version));
+                    || is_meant(filters.values("name"), &format!("{name}.{}.{}", place(), document.id)))
+                && is_among(filters.values("desired-state"), document.desired_state)
+                && (!recent || task.is_none_or(|task| is_current(service, task)));
             if is_wanted {
                 found.push(document);
             }
         }
-    }
-    Ok(found)
+        found
+    })
 }

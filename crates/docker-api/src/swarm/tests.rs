@@ -4,13 +4,13 @@ use bollard_stubs::models;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use stack_model::{Content, Contents, FileKind, ServiceKey};
+use stack_model::{Content, Contents, FileKind, NodeId, ServiceKey};
 use stack_planner::State;
 
 use super::documents::ServiceSpec;
 use super::samples::{cluster, content, node, rich};
 use super::{accept, describe, files, nodes, services, tasks};
-use crate::decode::{Filters, Parameters, json as lenient};
+use crate::decode::{DecodeError, Filters, Parameters, json as lenient};
 
 fn state() -> State {
     let contents = Contents::from([(content(), Content(b"hunter2".to_vec()))]);
@@ -19,6 +19,17 @@ fn state() -> State {
 
 fn filters(text: &str) -> Filters {
     Parameters::new(vec![("filters".to_owned(), text.to_owned())]).filters().unwrap()
+}
+
+fn list_services(state: &State, filters: &Filters, status: bool) -> Result<Vec<services::Document>, DecodeError> {
+    let documents = services::lister(state, filters, status)?;
+    Ok(state.services.iter().flat_map(|(key, service)| documents(key, service)).collect())
+}
+
+fn list_tasks(state: &State, filters: &Filters, own: NodeId) -> Result<Vec<tasks::Document>, tasks::ListError> {
+    let documents = tasks::lister(state, filters, own)?;
+    let all = || state.services.iter().flat_map(|(key, service)| documents(key, service)).collect();
+    Ok(tasks::of_named(state, filters, own)?.unwrap_or_else(all))
 }
 
 /// What a typed client has after it has read a document.
@@ -30,7 +41,7 @@ fn read<T: DeserializeOwned>(document: &impl Serialize) -> T {
 #[test]
 fn typed_clients_read_all_documents() {
     let state = state();
-    let found: Vec<models::Service> = read(&services::list(&state, &Filters::default(), true).unwrap());
+    let found: Vec<models::Service> = read(&list_services(&state, &Filters::default(), true).unwrap());
     let service = &found[0];
     let spec = service.spec.as_ref().unwrap();
     assert_eq!(spec.name.as_deref(), Some("shop_web"));
@@ -41,7 +52,7 @@ fn typed_clients_read_all_documents() {
     let status = service.service_status.as_ref().unwrap();
     assert_eq!((status.running_tasks, status.desired_tasks), (Some(2), Some(2)));
 
-    let found: Vec<models::Task> = read(&tasks::list(&state, &Filters::default(), node(0)).unwrap());
+    let found: Vec<models::Task> = read(&list_tasks(&state, &Filters::default(), node(0)).unwrap());
     assert_eq!(found.len(), 2);
     assert!(found.iter().all(|task| task.service_id == service.id && task.node_id.is_some()));
     assert_eq!(found[0].status.as_ref().unwrap().state, Some(models::TaskState::RUNNING));
@@ -63,7 +74,8 @@ fn web() -> ServiceKey {
 
 /// The specification of the stack after a client has sent a changed document of its service.
 fn changed(state: &State, change: impl FnOnce(&mut Value)) -> Result<stack_model::StackSpec, String> {
-    let mut document = serde_json::to_value(describe::service(&web(), &state.services[&web()])).unwrap();
+    let service = &state.services[&web()];
+    let mut document = serde_json::to_value(describe::service(&web(), &service.spec, &service.task_spec)).unwrap();
     change(&mut document);
     let posted: ServiceSpec = lenient::from_value(document).map_err(|error| error.to_string())?;
     let mut stack = (*state.stacks[&web().stack].spec).clone();
@@ -114,6 +126,14 @@ fn what_cannot_be_is_refused_with_its_place() {
         ("/TaskTemplate/ContainerSpec/Secrets", json!([{"SecretName": "none"}]), "secret none not found"),
         ("/TaskTemplate/Networks", json!([{"Target": "none-such"}]), "network none-such not found"),
         ("/TaskTemplate/Resources", json!({"Reservations": {"GenericResources": [{}]}}), "generic resource"),
+        ("/Mode", json!({"Replicated": {}, "Global": {}}), "only one service mode"),
+        ("/TaskTemplate/ContainerSpec/Image", json!("UPPER case"), "Image: "),
+        ("/TaskTemplate/ContainerSpec/Args", json!(["a\0b"]), "Args: a text has a NUL"),
+        ("/TaskTemplate/ContainerSpec/Env", json!(["=x"]), "no name"),
+        ("/TaskTemplate/ContainerSpec/StopSignal", json!("SIGNONE"), "no signal"),
+        ("/TaskTemplate/ContainerSpec/Hosts", json!(["db nowhere"]), "ADDRESS NAME"),
+        ("/TaskTemplate/ContainerSpec/Healthcheck/Test", json!(["true"]), "CMD-SHELL"),
+        ("/TaskTemplate/ContainerSpec/Mounts", json!([{"Target": "/x"}, {"Target": "/x/"}]), "duplicate mount point"),
         ("/TaskTemplate/Runtime", json!("plugin"), "a plugin"),
     ] {
         let outcome = changed(&state, |spec| *spec.pointer_mut(place).unwrap() = value);
@@ -124,7 +144,7 @@ fn what_cannot_be_is_refused_with_its_place() {
 #[test]
 fn filters_choose() {
     let state = state();
-    let count = |text: &str| services::list(&state, &filters(text), false).map(|found| found.len()).ok();
+    let count = |text: &str| list_services(&state, &filters(text), false).map(|found| found.len()).ok();
     for (text, expected) in [
         (r#"{"name":["shop"]}"#, Some(1)),
         (r#"{"name":["web"]}"#, Some(0)),
@@ -135,7 +155,7 @@ fn filters_choose() {
     ] {
         assert_eq!(count(text), expected, "{text}");
     }
-    let count = |text: &str| tasks::list(&state, &filters(text), node(0)).map(|found| found.len()).ok();
+    let count = |text: &str| list_tasks(&state, &filters(text), node(0)).map(|found| found.len()).ok();
     for (text, expected) in [
         (r#"{"service":["shop_web"],"desired-state":["running"]}"#, Some(2)),
         (r#"{"name":["shop_web.1"]}"#, Some(1)),
@@ -149,32 +169,45 @@ fn filters_choose() {
     }
 }
 
-/// 1,000 services with 5,000 tasks. Prints times: `cargo test --release -p stack-docker-api large_cluster -- --ignored --nocapture`
-#[test]
-#[ignore = "prints times for docs/benchmarks.md"]
-fn a_large_cluster_is_listed() {
-    let stacks = (0..100).map(|number| {
-        let mut stack = rich();
-        stack.name = format!("stack{number}").parse().unwrap();
-        let mut service = stack.services.remove(&web().service).unwrap();
-        service.ports.clear();
-        service.placement.constraints.clear();
-        service.mode = stack_model::spec::ServiceMode::Replicated { replicas: 5 };
-        stack.services = (0..10).map(|each| (format!("web{each}").parse().unwrap(), service.clone())).collect();
-        stack
-    });
-    let contents = Contents::from([(content(), Content(b"x".to_vec()))]);
-    let state = cluster(50, stacks.collect(), &contents);
-    for round in 0..5 {
-        let begun = std::time::Instant::now();
-        let listed = serde_json::to_vec(&services::list(&state, &Filters::default(), true).unwrap()).unwrap();
-        let services = begun.elapsed();
-        let begun = std::time::Instant::now();
-        let all = tasks::list(&state, &Filters::default(), node(0)).unwrap();
-        let count = all.len();
-        let text = serde_json::to_vec(&all).unwrap();
-        let tasks = begun.elapsed();
-        assert_eq!(count, 5000);
-        eprintln!("{round}: /services {services:?}, {} bytes; /tasks {tasks:?}, {} bytes", listed.len(), text.len());
+proptest::proptest! {
+    #![proptest_config(proptest::test_runner::Config::with_cases(32))]
+
+    #[test]
+    fn a_listing_from_a_former_one_equals_a_new_one(steps in proptest::collection::vec((0..12_u8, 0..3_u32), 40)) {
+        follow(&steps);
+    }
+}
+
+/// Lists a cluster after each step of its life.
+fn follow(steps: &[(u8, u32)]) {
+    use stack_model::{Availability, Readiness};
+    use stack_testkit::specs::{service, stack, stack_name};
+
+    use super::listing::Listing;
+
+    let (mut cluster, all) = (stack_testkit::cluster::Cluster::of_nodes(3), Filters::default());
+    let (mut of_services, mut of_tasks) = (None, None);
+    for &(step, number) in steps {
+        let name = format!("s{number}");
+        match step {
+            0 | 1 => {
+                let web = service(&format!("web:{step}")).replicas(number + 1);
+                cluster.deploy(stack(&name, [("web", web), ("all", service("all:1").global())]));
+            }
+            2 => drop(cluster.apply(stack_planner::Command::RemoveStack { stack: stack_name(&name) })),
+            3 => cluster.set_readiness(1, if number == 0 { Readiness::Down } else { Readiness::Ready }),
+            4 => cluster.set_availability(2, if number == 0 { Availability::Drain } else { Availability::Active }),
+            5 => cluster.pass(20_000),
+            6..9 => drop(cluster.decide()),
+            _ => _ = cluster.hosts_obey(),
+        }
+        let state = std::sync::Arc::new(cluster.state.clone());
+        let listing =
+            Listing::new(&state, of_services.as_ref(), services::lister(&state, &all, true).unwrap()).unwrap();
+        assert_eq!(listing.body, serde_json::to_string(&list_services(&state, &all, true).unwrap()).unwrap());
+        of_services = Some(listing);
+        let listing = Listing::new(&state, of_tasks.as_ref(), tasks::lister(&state, &all, node(0)).unwrap()).unwrap();
+        assert_eq!(listing.body, serde_json::to_string(&list_tasks(&state, &all, node(0)).unwrap()).unwrap());
+        of_tasks = Some(listing);
     }
 }

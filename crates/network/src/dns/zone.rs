@@ -54,7 +54,7 @@ pub struct Member {
 pub struct ServiceNames {
     /// Its name within its stack.
     pub name: String,
-    /// Its stack: the service is also called `NAME.STACK`.
+    /// Its stack: the service is also called `NAME.STACK` and `STACK_NAME`.
     pub stack: Option<String>,
     /// Further names.
     pub aliases: Vec<String>,
@@ -148,12 +148,13 @@ pub(crate) struct Zone {
     pointers: HashMap<IpAddr, Vec<String>>,
 }
 
-/// `web`, and `web.shop` in the stack `shop`.
+/// `web`, and in the stack `shop` also `web.shop` and Swarm's `shop_web`.
 fn qualified(name: &str, stack: Option<&str>) -> Vec<String> {
     let plain = name.to_lowercase();
-    let mut names = Vec::with_capacity(2);
+    let mut names = Vec::with_capacity(3);
     if let Some(stack) = stack {
-        names.push(format!("{plain}.{}", stack.to_lowercase()));
+        let stack = stack.to_lowercase();
+        names.extend([format!("{plain}.{stack}"), format!("{stack}_{plain}")]);
     }
     names.insert(0, plain);
     names

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use stack_model::{Availability, Node, NodeDescription, NodeId, NodeRole, Readiness, TaskId};
+use stack_model::{Availability, Node, NodeDescription, NodeId, NodeRole, Readiness, Stamp, TaskId};
 
 use super::tasks::lose;
-use super::{Applied, changed};
+use super::{Applied, changed, unchanged};
 use crate::rejected::Rejected;
 use crate::state::{ControllerMember, State};
 use crate::{guests, images, moves, networks};
@@ -51,12 +51,30 @@ pub(super) fn add_node(
                 networks_applied: 0,
                 encryption_since: 0,
                 joined_at: now,
+                stamp: Stamp::default(),
                 request: None,
             };
             state.nodes.insert(id, node);
             networks::settle_all_hosts(state);
         }
     }
+    Ok(changed(state))
+}
+
+pub(super) fn set_role(state: &mut State, id: NodeId, raft_id: Option<u64>) -> Result<Applied, Rejected> {
+    let role = if raft_id.is_some() { NodeRole::Controller } else { NodeRole::Worker };
+    let node = state.nodes.get_mut(&id).ok_or(Rejected::UnknownNode { node: id })?;
+    if node.role == role {
+        return Ok(unchanged(state));
+    }
+    if role == NodeRole::Worker && state.controllers.keys().all(|controller| *controller == id) {
+        return Err(Rejected::LastController { name: node.name.clone() });
+    }
+    node.role = role;
+    match raft_id {
+        Some(raft_id) => state.controllers.insert(id, ControllerMember { raft_id }),
+        None => state.controllers.remove(&id),
+    };
     Ok(changed(state))
 }
 

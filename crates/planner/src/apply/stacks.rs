@@ -4,18 +4,36 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use stack_model::spec::{MountSource, NetworkAttachment, NetworkMode, ServiceSpec, StackSpec, VolumeSpec};
-use stack_model::{Contents, RequestId, ServiceKey, StackName, Task, TaskSpec};
+use stack_model::{Contents, RequestId, ServiceKey, ServiceName, StackName, Task, TaskSpec};
 
 use super::{Applied, Entry, changed, unchanged};
 use crate::rejected::Rejected;
 use crate::state::{Service, Stack, State, Update, UpdateState};
 use crate::{files, history, networks, ports, schedule};
 
+/// The services that a new specification of their stack applies to.
+pub(super) enum Scope {
+    /// All.
+    Stack,
+    /// At most one. `force`: its tasks are replaced in any case.
+    Service { service: Option<ServiceName>, force: bool },
+}
+
+impl Scope {
+    fn has(&self, key: &ServiceKey) -> bool {
+        match self {
+            Self::Stack => true,
+            Self::Service { service, .. } => service.as_ref() == Some(&key.service),
+        }
+    }
+}
+
 pub(super) fn put_stack(
     state: &mut State,
     mut spec: StackSpec,
     expected_revision: Option<u64>,
     contents: Contents,
+    scope: &Scope,
     entry: &Entry,
 ) -> Result<Applied, Rejected> {
     let present = state.stacks.get(&spec.name).filter(|stack| !stack.removing).map_or(0, |stack| stack.revision);
@@ -23,6 +41,11 @@ pub(super) fn put_stack(
         && expected != present
     {
         return Err(Rejected::Conflict { stack: spec.name, expected, present });
+    }
+    // A stack ends with its last part.
+    let has_files = spec.secrets.values().chain(spec.configs.values()).any(|file| !file.external);
+    if matches!(scope, Scope::Service { .. }) && spec.services.is_empty() && !has_files {
+        return remove_stack(state, &spec.name, entry.request.as_ref());
     }
     // Everything that can be refused is refused before anything is changed.
     files::settle(state, &mut spec, &contents)?;
@@ -33,10 +56,14 @@ pub(super) fn put_stack(
         if let Some(image) = service.container.images().find(|image| image.digest.is_none()) {
             return Err(Rejected::NoDigest { service: key, image: image.reference.clone() });
         }
-        services.insert(key, service.clone());
+        // After a rollback a service has other ports than its stack says.
+        let running = state.services.get(&key).filter(|_| !scope.has(&key));
+        services.insert(key, running.map_or(service, |running| &running.spec).clone());
     }
+    let keys: Vec<ServiceKey> = services.keys().cloned().collect();
+    let force = matches!(scope, Scope::Service { force: true, .. });
     ports::fill(state, &spec.name, &mut services)?;
-    for (key, service) in services {
+    for (key, service) in services.into_iter().filter(|(key, _)| scope.has(key)) {
         let task_spec = task_spec(&spec, &key, &service)?;
         wanted.insert(key, (service, task_spec));
     }
@@ -49,6 +76,7 @@ pub(super) fn put_stack(
         && !stack.removing
         && *stack.spec == spec
         && same_services
+        && !force
     {
         if entry.origin.is_some() {
             stack.origin.clone_from(&entry.origin);
@@ -67,7 +95,7 @@ pub(super) fn put_stack(
     // A client that says nothing of it changes nothing of it.
     let origin = entry.origin.clone().or_else(|| present.and_then(|stack| stack.origin.clone()));
     let gone: Vec<ServiceKey> =
-        services_of(state, &spec.name).filter(|key| !wanted.contains_key(key)).cloned().collect();
+        services_of(state, &spec.name).filter(|key| !spec.services.contains_key(&key.service)).cloned().collect();
     for key in gone {
         if let Some(service) = state.services.get_mut(&key) {
             service.removing = true;
@@ -75,12 +103,11 @@ pub(super) fn put_stack(
             service.unplaced = None;
         }
     }
-    let keys: Vec<ServiceKey> = wanted.keys().cloned().collect();
     for (key, (service, task_spec)) in wanted {
-        put_service(state, key, service, task_spec, request);
+        put_service(state, key, service, task_spec, force, request);
     }
     go_round_together(state, &keys, request);
-    for key in &keys {
+    for key in keys.iter().filter(|key| scope.has(key)) {
         networks::settle_service(state, key);
     }
     let name = spec.name.clone();
@@ -93,6 +120,7 @@ pub(super) fn put_stack(
     if is_new_spec {
         history::note(state, &name, before, entry, false);
     }
+    files::adopt(state, &name);
     networks::sweep(state);
     files::sweep(state);
     Ok(changed(state))
@@ -137,6 +165,7 @@ fn put_service(
     key: ServiceKey,
     spec: ServiceSpec,
     mut task_spec: TaskSpec,
+    force: bool,
     request: Option<&RequestId>,
 ) {
     let revision = state.revision;
@@ -150,7 +179,7 @@ fn put_service(
                 service.previous_task_spec = None;
                 service.update = None;
             }
-            task_spec.round = service.task_spec.round;
+            task_spec.round = if force { revision } else { service.task_spec.round };
             // Also where the last rollout has just stopped the only task.
             let runs = runs || service.update.as_ref().is_some_and(Update::is_unproved);
             if *service.task_spec != task_spec {
@@ -195,6 +224,7 @@ fn put_service(
                     waits: false,
                     request: request.cloned(),
                     unplaced: None,
+                    record: None,
                 },
             );
         }

@@ -102,7 +102,12 @@ fn an_image_is_kept_on_two_hosts_and_survives_the_loss_of_each() {
 fn a_drained_host_gives_its_copies_away_first() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.must(put(APP, Some("1"), "first", 1));
-    let drain = Command::UpdateNode { id: node(1), availability: Some(Availability::Drain), labels: BTreeMap::new() };
+    let drain = Command::UpdateNode {
+        id: node(1),
+        availability: Some(Availability::Drain),
+        labels: BTreeMap::new(),
+        expected_revision: None,
+    };
     cluster.must(drain);
     choose(&mut cluster, 2);
     assert!(copies_of(&cluster.state, node(1)).contains_key(&digest("first")), "it is the only one so far");
@@ -247,8 +252,7 @@ proptest! {
                 *holder != id && cluster.state.nodes.get(holder).is_some_and(|node| node.readiness == Readiness::Ready)
             }).count();
             let availability = |availability| Command::UpdateNode {
-                id, availability: Some(availability), labels: BTreeMap::new(),
-            };
+                id, availability: Some(availability), labels: BTreeMap::new(), expected_revision: None };
             let command = match step {
                 0 if others > 0 => Command::SetReadiness { nodes: BTreeMap::from([(id, Readiness::Down)]) },
                 1 => Command::SetReadiness { nodes: BTreeMap::from([(id, Readiness::Ready)]) },
@@ -268,7 +272,7 @@ proptest! {
         let all = cluster.state.nodes.keys().copied().collect::<Vec<_>>();
         cluster.must(Command::SetReadiness { nodes: all.iter().map(|id| (*id, Readiness::Ready)).collect() });
         for id in all {
-            cluster.must(Command::UpdateNode { id, availability: Some(Availability::Active), labels: BTreeMap::new() });
+            cluster.must(Command::UpdateNode { id, availability: Some(Availability::Active), labels: BTreeMap::new(), expected_revision: None });
         }
         settle(&mut cluster, copies);
         prop_assert_eq!(holders(&cluster, "first").len(), copies);

@@ -69,7 +69,7 @@ fn labels_and_registries_are_lines_of_text_of_a_sensible_length() {
     let cluster = running(1);
     let label = |key: &str, value: Option<&str>| {
         let labels = BTreeMap::from([(key.to_owned(), value.map(str::to_owned))]);
-        check(&cluster.state, &Command::UpdateNode { id: node(1), availability: None, labels })
+        check(&cluster.state, &Command::UpdateNode { id: node(1), availability: None, labels, expected_revision: None })
     };
     assert_eq!(label("disk", Some("ssd, large")), Ok(()));
     let long = "x".repeat(300_000);

@@ -10,6 +10,7 @@
 )]
 
 mod deploys;
+mod edits;
 mod encryption;
 mod events;
 mod files;

@@ -130,6 +130,7 @@ fn a_move_that_cannot_succeed_stops_no_task() {
         id: node(to),
         availability: Some(availability),
         labels: Default::default(),
+        expected_revision: None,
     };
     cluster.must(drain(Availability::Drain));
     assert!(refused(&mut cluster, to).contains("is drained"));

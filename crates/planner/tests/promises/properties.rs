@@ -150,7 +150,12 @@ impl Run {
             }
             Happening::Availability(number, drain) => {
                 let availability = Some(if drain { Availability::Drain } else { Availability::Active });
-                self.commit(Command::UpdateNode { id: node(number), availability, labels: BTreeMap::new() })?;
+                self.commit(Command::UpdateNode {
+                    id: node(number),
+                    availability,
+                    labels: BTreeMap::new(),
+                    expected_revision: None,
+                })?;
             }
             Happening::Readiness(number, down) => {
                 let readiness = if down { Readiness::Down } else { Readiness::Ready };
@@ -158,7 +163,12 @@ impl Run {
             }
             Happening::Label(number, zone) => {
                 let labels = BTreeMap::from([("zone".to_owned(), Some(zone.to_string()))]);
-                self.commit(Command::UpdateNode { id: node(number), availability: None, labels })?;
+                self.commit(Command::UpdateNode {
+                    id: node(number),
+                    availability: None,
+                    labels,
+                    expected_revision: None,
+                })?;
             }
             Happening::Join(number) => {
                 let description = NodeDescription { memory_bytes: 4 * GIB, ..NodeDescription::default() };

@@ -116,6 +116,7 @@ fn a_drained_host_keeps_the_task_whose_data_is_there_alone() {
         id: node(home),
         availability: Some(stack_model::Availability::Drain),
         labels: Default::default(),
+        expected_revision: None,
     });
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster, "shop/db"), cluster.ready("shop/db")), (home, 1));

@@ -6,6 +6,7 @@ mod backups;
 pub(crate) mod build;
 mod container;
 mod devices;
+mod docker_socket;
 mod files;
 mod isolation;
 mod lifecycle;

@@ -10,6 +10,7 @@ use stack_model::spec::{
 
 use super::Context;
 use super::container;
+use super::docker_socket;
 use super::lifecycle;
 use super::read::{self, Fields};
 use crate::code::Code;
@@ -42,7 +43,8 @@ pub(super) fn service(
     let endpoint_mode = endpoint_mode(&deploy, journal);
     let sticky = is_chosen(&deploy, "x-stack-session-affinity", ["none", "client-ip"], journal);
     let labels = deploy.pairs("labels", journal);
-    let container = container?;
+    let mut container = container?;
+    docker_socket::give(&fields, &mut container.mounts, journal);
     if container.network_mode != NetworkMode::Networks {
         without_networks(&fields, container.network_mode, &mut ports, journal);
     }

@@ -271,6 +271,12 @@ pub(crate) static SERVICE: Object = Object {
             "Services to share volumes with",
         ),
         field("working_dir", Text, Applied, "Working directory"),
+        field(
+            "x-stack-docker-socket",
+            Shape::Choice(&["read-only", "read-write"]),
+            Applied,
+            "The host's Docker API at `/var/run/docker.sock`. `read-only`: it answers only reads; `read-write`: it equals root on the host",
+        ),
     ],
 };
 

@@ -149,7 +149,7 @@ impl World {
             if self.state.nodes.contains_key(&node) {
                 let labels = std::collections::BTreeMap::new();
                 let availability = Some(Availability::Active);
-                self.must(Command::UpdateNode { id: node, availability, labels })?;
+                self.must(Command::UpdateNode { id: node, availability, labels, expected_revision: None })?;
             } else {
                 self.join(node)?;
             }

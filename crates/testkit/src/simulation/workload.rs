@@ -85,7 +85,7 @@ impl World {
 
     fn label(&mut self, node: NodeId, zone: &str) -> Result<(), String> {
         let labels = BTreeMap::from([("zone".to_owned(), Some(zone.to_owned()))]);
-        self.must(Command::UpdateNode { id: node, availability: None, labels })
+        self.must(Command::UpdateNode { id: node, availability: None, labels, expected_revision: None })
     }
 
     pub(super) fn user_acts(&mut self) -> Result<(), String> {
@@ -104,6 +104,7 @@ impl World {
         };
         match (self.dice.below(28), node) {
             (0, Some(node)) => self.node_command(node, Some(Availability::Drain)),
+            (1, Some(node)) if self.dice.chance(50) => self.node_command(node, Some(Availability::Pause)),
             (1 | 2, Some(node)) => self.node_command(node, Some(Availability::Active)),
             (3, Some(node)) => {
                 let zone = ZONES[usize::from(self.dice.chance(50))];
@@ -124,7 +125,7 @@ impl World {
     }
 
     fn node_command(&mut self, id: NodeId, availability: Option<Availability>) -> Result<(), String> {
-        self.must(Command::UpdateNode { id, availability, labels: BTreeMap::new() })
+        self.must(Command::UpdateNode { id, availability, labels: BTreeMap::new(), expected_revision: None })
     }
 
     fn remove_node(&mut self, id: NodeId) -> Result<(), String> {
@@ -235,8 +236,17 @@ impl World {
         let spec = match present {
             Some(mut spec) if self.dice.chance(65) => {
                 let names: Vec<_> = spec.services.keys().cloned().collect();
-                if let Some(service) = self.dice.pick(&names).and_then(|name| spec.services.get_mut(name)) {
+                let chosen = self.dice.pick(&names).cloned();
+                if let Some(service) = chosen.as_ref().and_then(|name| spec.services.get_mut(name)) {
                     self.change(service);
+                }
+                // As a Docker client does it.
+                if self.dice.chance(30) {
+                    let expected_revision = self.state.stacks.get(&spec.name).map_or(0, |stack| stack.revision);
+                    let (spec, force) = (Box::new(spec), self.dice.chance(20));
+                    return self
+                        .commit(Command::EditStack { spec, expected_revision, service: chosen, force })
+                        .map(drop);
                 }
                 spec
             }

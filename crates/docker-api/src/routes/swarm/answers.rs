@@ -1,59 +1,48 @@
-//! The last answers: most clients ask the same every few seconds, and mostly nothing has changed.
+//! The last answers: most clients ask the same every few seconds, and little has changed.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use axum::http::{Uri, header};
 use axum::response::{IntoResponse as _, Response};
-use bytes::Bytes;
 use serde::Serialize;
+use stack_model::ServiceKey;
+use stack_planner::{Service, State};
 
-use crate::cluster::Sight;
 use crate::error::ApiError;
+use crate::swarm::listing::Listing;
 
 /// The number of kept answers.
 const MOST: usize = 8;
-/// Larger ones are not kept, in bytes.
-const LARGEST: usize = 32 << 20;
+/// Their size together.
+const MOST_BYTES: usize = 32 << 20;
 
-struct Answer {
-    address: String,
-    revision: u64,
-    body: Bytes,
-}
-
-/// Answers to reads, each valid for one revision of the state.
+/// Listings by the address of their request, the last used one last.
 #[derive(Clone, Default)]
-pub struct Answers(Arc<Mutex<VecDeque<Answer>>>);
+pub struct Answers(Arc<Mutex<VecDeque<Kept>>>);
+
+type Kept = (Uri, Arc<Listing>);
 
 impl Answers {
-    /// The kept answer, or a new one.
-    pub fn answer<T: Serialize>(
+    /// The documents of all services. For one address, `documents` depends on the state alone.
+    pub fn answer<'a, T: Serialize>(
         &self,
-        sight: &Sight,
-        address: &Uri,
-        make: impl FnOnce() -> Result<T, ApiError>,
+        state: &'a Arc<State>,
+        address: Uri,
+        documents: impl Fn(&'a ServiceKey, &'a Service) -> Vec<T>,
     ) -> Result<Response, ApiError> {
-        let (address, revision) = (address.to_string(), sight.state.revision);
-        let known = {
-            let kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            kept.iter().find(|one| one.address == address && one.revision == revision).map(|one| one.body.clone())
+        let kept = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let former = kept().iter().find(|(of, _)| *of == address).map(|(_, listing)| Arc::clone(listing));
+        let listing = match former {
+            Some(former) if former.is_of(state) => former,
+            former => Arc::new(Listing::new(state, former.as_deref(), documents).map_err(|_| ApiError::Interrupted)?),
         };
-        let body = match known {
-            Some(body) => body,
-            None => {
-                let body = Bytes::from(serde_json::to_vec(&make()?).map_err(|_| ApiError::Interrupted)?);
-                let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-                kept.retain(|one| one.address != address && one.revision == revision);
-                if body.len() <= LARGEST {
-                    kept.push_back(Answer { address, revision, body: body.clone() });
-                }
-                if kept.len() > MOST {
-                    kept.pop_front();
-                }
-                body
-            }
-        };
+        let (body, mut kept) = (listing.body.clone(), kept());
+        kept.retain(|(of, _)| *of != address);
+        kept.push_back((address, listing));
+        while kept.len() > MOST || kept.iter().map(|(_, listing)| listing.body.len()).sum::<usize>() > MOST_BYTES {
+            kept.pop_front();
+        }
         Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
     }
 }

@@ -1,5 +1,6 @@
 //! `/swarm`: membership of this host, and the tokens of the cluster.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
 use axum::extract::State;
@@ -16,7 +17,7 @@ use crate::cluster::{Call, Part};
 use crate::decode::{Parameters, json};
 use crate::error::ApiError;
 use crate::reading::ReadOnly;
-use crate::swarm::cluster::document;
+use crate::swarm::cluster::{document, other_setting};
 use crate::swarm::refused::Refused;
 
 /// A new member waits until it is one.
@@ -37,21 +38,56 @@ pub async fn inspect(
     Ok(Json(document))
 }
 
-/// The settings of these requests that have a meaning here. Clients send all others, too.
+/// The body of `init` and `join`.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Joining {
+    listen_addr: String,
     advertise_addr: String,
+    data_path_addr: String,
+    data_path_port: u64,
+    default_addr_pool: Vec<String>,
+    availability: String,
     remote_addrs: Vec<String>,
     join_token: String,
     auto_lock_managers: bool,
     force_new_cluster: bool,
+    spec: BTreeMap<String, Value>,
 }
 
-/// An address with or without a port. None: an interface, or nothing.
-fn address(text: &str) -> Option<SocketAddr> {
-    let alone = || Some(SocketAddr::new(text.parse::<IpAddr>().ok()?, DEFAULT_PORT));
-    text.parse().ok().or_else(alone)
+impl Joining {
+    /// Refuses settings that would have no effect.
+    fn check(&self) -> Result<(), Refused> {
+        let listens_elsewhere = !["", "0.0.0.0", "0.0.0.0:2377"].contains(&self.listen_addr.as_str());
+        let refusals = [
+            (listens_elsewhere, "ListenAddr", "set `listen` in stackd.toml"),
+            (!self.data_path_addr.is_empty(), "DataPathAddr", "overlay networks use the advertised address"),
+            (![0, 4789].contains(&self.data_path_port), "DataPathPort", "overlay networks use port 4789"),
+            (!self.default_addr_pool.is_empty(), "DefaultAddrPool", "give each network its subnet"),
+            (!["", "active"].contains(&self.availability.as_str()), "Availability", "use `docker node update`"),
+            (self.auto_lock_managers, "AutoLockManagers", "encrypt the disks of the controllers"),
+            (self.force_new_cluster, "ForceNewCluster", "use `stack cluster recover`"),
+        ];
+        match refusals.into_iter().find(|(is_given, ..)| *is_given) {
+            Some((_, field, remedy)) => Err(Refused::NotSupported(format!("{field} is not supported: {remedy}"))),
+            None => check_settings(&self.spec, &document(&stack_planner::State::default())),
+        }
+    }
+}
+
+fn check_settings(wanted: &BTreeMap<String, Value>, present: &Value) -> Result<(), Refused> {
+    other_setting(&json!(wanted), &present["Spec"]).map_or(Ok(()), |name| {
+        Err(Refused::NotSupported(format!(
+            "Spec{name} cannot be changed here: settings of the cluster are in stackd.toml"
+        )))
+    })
+}
+
+/// An address or name, and its port. Clients add Docker's port to an address without one: it stands for this cluster's.
+fn host_and_port(text: &str) -> (&str, u16) {
+    let split = text.rsplit_once(':').filter(|_| text.parse::<IpAddr>().is_err());
+    let (host, port) = split.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((text, DEFAULT_PORT));
+    (host.trim_matches(['[', ']']), if port == 2377 { DEFAULT_PORT } else { port })
 }
 
 async fn alone(daemon: &Daemon) -> Result<(), ApiError> {
@@ -63,28 +99,26 @@ async fn alone(daemon: &Daemon) -> Result<(), ApiError> {
     Err(Refused::Conflict(text.to_owned()).into())
 }
 
+/// An address, or the IPv4 address of an interface.
 fn advertised(text: &str) -> Result<Option<SocketAddr>, Refused> {
-    let wrong = || Refused::Invalid(format!("AdvertiseAddr: expected an address, not `{text}`"));
-    if text.is_empty() { Ok(None) } else { address(text).map(Some).ok_or_else(wrong) }
-}
-
-/// Docker's own port, which clients add to an address without one. It means this cluster's.
-fn with_own_port(mut address: SocketAddr) -> SocketAddr {
-    if address.port() == 2377 {
-        address.set_port(DEFAULT_PORT);
+    if text.is_empty() {
+        return Ok(None);
     }
-    address
+    let (host, port) = host_and_port(text);
+    let of_interface = || {
+        let mut entries = nix::ifaddrs::getifaddrs().ok()?.filter(|entry| entry.interface_name == host);
+        entries.find_map(|entry| Some(IpAddr::V4(entry.address?.as_sockaddr_in()?.ip())))
+    };
+    let wrong = || Refused::of("AdvertiseAddr", format_args!("expected an address or an interface, not `{text}`"));
+    Ok(Some(SocketAddr::new(host.parse().ok().or_else(of_interface).ok_or_else(wrong)?, port)))
 }
 
 /// `POST /swarm/init`.
 pub async fn init(State(daemon): State<Daemon>, body: Bytes) -> Result<Json<String>, ApiError> {
     let wanted: Joining = json::read(&body)?;
     alone(&daemon).await?;
-    if wanted.auto_lock_managers || wanted.force_new_cluster {
-        let text = "AutoLockManagers and ForceNewCluster are not supported: see `stack cluster recover`";
-        return Err(Refused::NotSupported(text.to_owned()).into());
-    }
-    let body = json!({"advertise": advertised(&wanted.advertise_addr)?.map(with_own_port)});
+    wanted.check()?;
+    let body = json!({"advertise": advertised(&wanted.advertise_addr)?});
     let member = ask(&daemon, routes::CLUSTER_INIT, body).await?;
     Ok(Json(member["node"].as_str().unwrap_or_default().to_owned()))
 }
@@ -93,12 +127,16 @@ pub async fn init(State(daemon): State<Daemon>, body: Bytes) -> Result<Json<Stri
 pub async fn join(State(daemon): State<Daemon>, body: Bytes) -> Result<StatusCode, ApiError> {
     let wanted: Joining = json::read(&body)?;
     alone(&daemon).await?;
-    let remote = |text: &String| {
-        let wrong = || Refused::Invalid(format!("RemoteAddrs: expected an address, not `{text}`"));
-        address(text).map(with_own_port).ok_or_else(wrong)
-    };
-    let controllers = wanted.remote_addrs.iter().map(remote).collect::<Result<Vec<_>, _>>()?;
-    let advertise = advertised(&wanted.advertise_addr)?.map(with_own_port);
+    wanted.check()?;
+    let mut controllers = Vec::new();
+    for text in &wanted.remote_addrs {
+        let found = tokio::net::lookup_host(host_and_port(text)).await;
+        controllers.extend(found.map_err(|error| Refused::of("RemoteAddrs", format_args!("`{text}`: {error}")))?);
+    }
+    if controllers.is_empty() {
+        return Err(Refused::of("RemoteAddrs", "the address of a manager is missing").into());
+    }
+    let advertise = advertised(&wanted.advertise_addr)?;
     let body = json!({"token": wanted.join_token, "controllers": controllers, "advertise": advertise});
     ask(&daemon, routes::CLUSTER_JOIN, body).await?;
     Ok(StatusCode::OK)
@@ -125,23 +163,14 @@ pub async fn update(
     parameters: Parameters,
     body: Bytes,
 ) -> Result<StatusCode, ApiError> {
-    let wanted: Value = json::parse(&body)?;
+    let wanted = json::read(&body)?;
     let present = document(&sight.state);
-    super::services::in_sequence(&parameters, present["Version"]["Index"].as_u64().unwrap_or_default())?;
+    super::in_sequence(&parameters, present["Version"]["Index"].as_u64().unwrap_or_default())?;
+    check_settings(&wanted, &present)?;
     for (flag, role) in [("rotateWorkerToken", "worker"), ("rotateManagerToken", "controller")] {
         if parameters.flag(flag) {
             daemon.change(routes::ROTATE_TOKEN, &[role], None).await?;
         }
-    }
-    let differs = |name: &str| {
-        let given = json::member(&wanted, name).filter(|value| !value.is_null());
-        given
-            .is_some_and(|value| *value != present["Spec"][name] && value.as_object().is_none_or(|all| !all.is_empty()))
-    };
-    let changed = ["Labels", "Orchestration", "Raft", "Dispatcher", "CAConfig", "EncryptionConfig"].into_iter();
-    if let Some(name) = changed.into_iter().find(|name| differs(name)) {
-        let text = format!("{name} cannot be changed here: see the settings of stackd.toml");
-        return Err(Refused::NotSupported(text).into());
     }
     Ok(StatusCode::OK)
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use axum::extract::{DefaultBodyLimit, Path, State};
+use axum::extract::{DefaultBodyLimit, State};
 use axum::http::StatusCode;
 use axum::routing::{get, post};
 use axum::{Json, Router};
@@ -17,7 +17,10 @@ use super::Manager;
 use crate::Daemon;
 use crate::decode::{Parameters, json};
 use crate::error::ApiError;
+use crate::routes::Name;
+use crate::swarm::documents::Driver;
 use crate::swarm::files::{Document, document, find, list};
+use crate::swarm::names::TEMPLATE;
 use crate::swarm::refused::Refused;
 
 /// The body of the largest file, as base64.
@@ -33,15 +36,17 @@ pub fn routes(kind: FileKind) -> Router<Daemon> {
         let filters = parameters.filters()?;
         Ok::<_, ApiError>(Json(list(&sight.state, kind, &filters)?))
     };
-    let one = move |Manager(sight): Manager, Path(name): Path<String>| async move {
+    let one = move |Manager(sight): Manager, Name(name): Name| async move {
         let file = find(&sight.state, kind, &name)?;
         Ok::<Json<Document>, ApiError>(Json(document(&sight.state, kind, file)))
     };
     let make = move |State(daemon): State<Daemon>, manager: Manager, body: Bytes| create(daemon, manager, kind, body);
-    let delete = move |State(daemon): State<Daemon>, manager: Manager, Path(name): Path<String>| {
-        remove(daemon, manager, kind, name)
-    };
-    let change = move |manager: Manager, Path(name): Path<String>, body: Bytes| update(manager, kind, name, body);
+    let delete =
+        move |State(daemon): State<Daemon>, manager: Manager, Name(name): Name| remove(daemon, manager, kind, name);
+    let change =
+        move |State(daemon): State<Daemon>, manager: Manager, Name(name): Name, parameters: Parameters, body: Bytes| {
+            update(daemon, manager, kind, name, parameters, body)
+        };
     Router::new()
         .route(several, get(all))
         .route(&format!("{several}/create"), post(make).layer(DefaultBodyLimit::max(LARGEST)))
@@ -55,8 +60,15 @@ struct Wanted {
     name: String,
     labels: BTreeMap<String, String>,
     data: String,
-    driver: Option<Value>,
-    templating: Option<Value>,
+    driver: Driver,
+    templating: Driver,
+}
+
+/// The labels as the cluster stores them.
+fn marked(mut labels: BTreeMap<String, String>, template: bool) -> BTreeMap<String, String> {
+    labels.remove(TEMPLATE);
+    labels.extend(template.then(|| (TEMPLATE.to_owned(), "golang".to_owned())));
+    labels
 }
 
 async fn create(
@@ -66,9 +78,19 @@ async fn create(
     body: Bytes,
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let wanted: Wanted = json::read(&body)?;
-    if wanted.driver.is_some() || wanted.templating.is_some() {
-        let text = format!("Driver and Templating of a {kind} are not supported: use a stack file for a template");
-        return Err(Refused::NotSupported(text).into());
+    if !wanted.driver.name.is_empty() {
+        return Err(
+            Refused::NotSupported(format!("Driver: plugins are not supported: send the data of the {kind}")).into()
+        );
+    }
+    let template = match wanted.templating.name.as_str() {
+        "" => false,
+        "golang" => true,
+        other => return Err(Refused::of("Templating", format_args!("expected `golang`, not `{other}`")).into()),
+    };
+    // It becomes part of a path.
+    if !wanted.name.starts_with(|first: char| first.is_ascii_alphanumeric()) {
+        return Err(Refused::of("Name", "expected a letter or digit first").into());
     }
     if find(&sight.state, kind, &wanted.name).is_ok_and(|file| file.name == wanted.name) {
         return Err(Refused::Exists { kind: kind.as_str(), name: wanted.name }.into());
@@ -80,14 +102,12 @@ async fn create(
         let text = format!("{kind} data must be larger than 0 and less than {} bytes", Content::LARGEST);
         return Err(Refused::Invalid(text).into());
     }
-    let (route, inspect) = match kind {
-        FileKind::Secret => (routes::CREATE_SECRET, routes::SECRET),
-        FileKind::Config => (routes::CREATE_CONFIG, routes::CONFIG),
+    let route = match kind {
+        FileKind::Secret => routes::CREATE_SECRET,
+        FileKind::Config => routes::CREATE_CONFIG,
     };
-    let body = json!({"content": wanted.data, "labels": wanted.labels});
+    let body = json!({"content": wanted.data, "labels": marked(wanted.labels, template)});
     daemon.change(route, &[&wanted.name], Some(body)).await?;
-    // The answer comes with the state that has it.
-    daemon.change(inspect, &[&wanted.name], None).await?;
     let file = find(&daemon.cluster.look().await?.state, kind, &wanted.name)?;
     Ok((StatusCode::CREATED, Json(json!({"ID": file.id}))))
 }
@@ -98,19 +118,19 @@ async fn remove(daemon: Daemon, Manager(sight): Manager, kind: FileKind, name: S
         return Ok(StatusCode::NO_CONTENT);
     }
     if let Some(stack) = &file.stack {
-        super::services::edit(&daemon, stack, |_, spec| {
+        super::editing::edit(&daemon, stack, None, |_, spec| {
             let used = |service: &stack_model::ServiceSpec, key: &str| {
                 service.container.files(kind).iter().any(|reference| reference.source == key)
             };
             let full = |key: &str, given: Option<&String>| stack_planner::files::full_name(stack, given, key);
             let key = spec.files(kind).iter().find(|(key, one)| full(key, one.name.as_ref()) == file.name);
-            let Some(key) = key.map(|(key, _)| key.clone()) else { return Ok(()) };
+            let Some(key) = key.map(|(key, _)| key.clone()) else { return Ok(false) };
             if let Some((user, _)) = spec.services.iter().find(|(_, service)| used(service, &key)) {
                 let text = format!("{kind} '{}' is in use by the following service: {stack}_{user}", file.name);
                 return Err(Refused::Conflict(text));
             }
             spec.files_mut(kind).remove(&key);
-            Ok(())
+            Ok(false)
         })
         .await?;
         return Ok(StatusCode::NO_CONTENT);
@@ -123,9 +143,17 @@ async fn remove(daemon: Daemon, Manager(sight): Manager, kind: FileKind, name: S
     Ok(StatusCode::NO_CONTENT)
 }
 
-async fn update(Manager(sight): Manager, kind: FileKind, name: String, body: Bytes) -> Result<StatusCode, ApiError> {
+async fn update(
+    daemon: Daemon,
+    Manager(sight): Manager,
+    kind: FileKind,
+    name: String,
+    parameters: Parameters,
+    body: Bytes,
+) -> Result<StatusCode, ApiError> {
     let wanted: Wanted = json::read(&body)?;
     let file = find(&sight.state, kind, &name)?;
+    super::in_sequence(&parameters, file.stamp.revision)?;
     // `docker stack deploy` sends what is there each time.
     let same =
         |data: &[u8]| base64::engine::general_purpose::STANDARD.decode(&wanted.data).is_ok_and(|sent| sent == data);
@@ -133,9 +161,18 @@ async fn update(Manager(sight): Manager, kind: FileKind, name: String, body: Byt
     if is_other || (!wanted.name.is_empty() && wanted.name != file.name) {
         return Err(Refused::Invalid("only updates to Labels are allowed".to_owned()).into());
     }
-    if wanted.labels != file.labels {
-        let text = format!("the labels of a {kind} cannot be changed: create another one");
-        return Err(Refused::NotSupported(text).into());
+    if wanted.labels == file.labels {
+        return Ok(StatusCode::OK);
     }
+    if let Some(stack) = file.stack {
+        let text = format!("{kind} {} belongs to the stack {stack}: change its labels in the stack file", file.name);
+        return Err(Refused::Conflict(text).into());
+    }
+    let route = match kind {
+        FileKind::Secret => routes::LABEL_SECRET,
+        FileKind::Config => routes::LABEL_CONFIG,
+    };
+    let body = json!({"labels": marked(wanted.labels, file.template), "expected_revision": file.stamp.revision});
+    daemon.change(route, &[&file.name], Some(body)).await?;
     Ok(StatusCode::OK)
 }

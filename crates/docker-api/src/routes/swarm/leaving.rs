@@ -1,15 +1,40 @@
 //! Removals after removals: `docker stack rm` removes services, then at once what they still use while their tasks end.
 
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use stack_model::{DesiredState, FileKind, StackName};
 use stack_planner::State;
 
 use crate::Daemon;
+use crate::encode::network::between_id;
 
 /// Tasks that take longer to end are a reason to refuse.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(100);
+
+/// A client that removes a stack comes for its networks within this time.
+const REMEMBERED: Duration = Duration::from_secs(600);
+
+/// Ids of networks that may have gone with their services. `docker stack rm` removes them afterwards, and fails for a missing one.
+#[derive(Clone, Default)]
+pub struct Departed(Arc<Mutex<HashMap<String, Instant>>>);
+
+impl Departed {
+    /// A service of this stack is removed.
+    pub fn note(&self, state: &State, stack: &StackName) {
+        let mut ids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        ids.retain(|_, since| since.elapsed() < REMEMBERED);
+        let own = state.networks.iter().filter(|(_, network)| network.stack.as_ref() == Some(stack));
+        ids.extend(own.map(|(name, _)| (between_id(name), Instant::now())));
+    }
+
+    /// Whether a missing network is one of them. True only once.
+    pub fn take(&self, id: &str) -> bool {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id).is_some()
+    }
+}
 
 /// Waits as long as only what ends uses an object. False: it is gone itself.
 pub async fn wait(daemon: &Daemon, exists: impl Fn(&State) -> bool, is_leaving: impl Fn(&State) -> bool) -> bool {

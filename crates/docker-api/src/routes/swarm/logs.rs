@@ -10,16 +10,18 @@ use axum::response::{IntoResponse as _, Response};
 use bytes::{Bytes, BytesMut};
 use stack_api::bodies::LogQuery;
 use stack_api::views::OutputStream;
-use stack_model::{ServiceKey, TaskId};
+use stack_model::{ServiceKey, Task, TaskId};
 use tokio::sync::mpsc;
+use tokio::task::JoinSet;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::Manager;
 use crate::Daemon;
+use crate::cluster::ClusterError;
 use crate::decode::{LogsRequest, Parameters};
 use crate::encode::text::nanoseconds;
 use crate::error::ApiError;
-use crate::frame::{Channel, Framing, put};
+use crate::frame::{Channel, Framing, frame, put};
 use crate::routes::Name;
 use crate::swarm::refused::Refused;
 use crate::swarm::services::find;
@@ -35,8 +37,7 @@ pub async fn of_service(
     parameters: Parameters,
 ) -> Result<Response, ApiError> {
     let (key, service) = find(&sight.state, &name)?;
-    let tasks = sight.state.tasks_of(key).map(|task| task.id).collect();
-    answer(daemon, &parameters, key.clone(), tasks, true, service.spec.container.tty)
+    answer(daemon, &parameters, key.clone(), None, service.spec.container.tty)
 }
 
 /// `GET /tasks/{id}/logs`.
@@ -50,7 +51,7 @@ pub async fn of_task(
     let id = crate::swarm::tasks::find(&sight.state, &name)?.id.parse::<TaskId>().map_err(|_| missing())?;
     // One that no node can take has no output.
     let task = sight.state.tasks.get(&id).ok_or_else(missing)?;
-    answer(daemon, &parameters, task.service.clone(), vec![id], false, task.spec.container.tty)
+    answer(daemon, &parameters, task.service.clone(), Some(id), task.spec.container.tty)
 }
 
 #[derive(Clone)]
@@ -67,8 +68,7 @@ fn answer(
     daemon: Daemon,
     parameters: &Parameters,
     service: ServiceKey,
-    tasks: Vec<TaskId>,
-    grows: bool,
+    only: Option<TaskId>,
     tty: bool,
 ) -> Result<Response, ApiError> {
     let request = LogsRequest::decode(parameters)?;
@@ -83,34 +83,44 @@ fn answer(
     let (to, blocks) = mpsc::channel(16);
     let framing = if tty { Framing::Raw } else { Framing::Multiplexed };
     let reader = Reader { daemon, request, query, framing, details: parameters.flag("details"), to };
-    tokio::spawn(reader.read_all(service, tasks, grows));
+    tokio::spawn(reader.read_all(service, only));
     let kind = if tty { "application/vnd.docker.raw-stream" } else { "application/vnd.docker.multiplexed-stream" };
     Ok(([(header::CONTENT_TYPE, kind)], Body::from_stream(ReceiverStream::new(blocks))).into_response())
 }
 
 impl Reader {
-    async fn read_all(self, service: ServiceKey, tasks: Vec<TaskId>, grows: bool) {
-        let mut known: BTreeSet<TaskId> = tasks.iter().copied().collect();
-        for task in tasks {
-            tokio::spawn(self.clone().read(task));
-        }
-        while grows && self.query.follow && !self.to.is_closed() {
+    /// Reads one task of the service, or all.
+    async fn read_all(mut self, service: ServiceKey, only: Option<TaskId>) {
+        let (mut known, mut readers, mut failures) = (BTreeSet::new(), JoinSet::new(), Vec::new());
+        while let Ok(sight) = self.daemon.cluster.glance().await {
+            let tasks = sight.state.tasks_of(&service).filter(|task| only.is_none_or(|only| only == task.id));
+            // A task has output once it has a container.
+            for task in tasks.filter(|task| task.status.container.is_some() && known.insert(task.id)) {
+                readers.spawn(self.clone().read(task.clone()));
+            }
+            let goes_on = sight.state.services.contains_key(&service) && (only.is_none() || known.is_empty());
+            if !self.query.follow || !goes_on {
+                break;
+            }
+            // All lines of later tasks are new.
+            self.query.tail = None;
+            known.retain(|id| sight.state.tasks.contains_key(id));
+            failures.extend(std::iter::from_fn(|| readers.try_join_next()).filter_map(|read| read.ok()?.err()));
             tokio::select! {
                 () = tokio::time::sleep(LOOK) => {}
                 () = self.to.closed() => return,
             }
-            let Ok(sight) = self.daemon.cluster.look().await else { continue };
-            for task in sight.state.tasks_of(&service).map(|task| task.id) {
-                if known.insert(task) {
-                    tokio::spawn(self.clone().read(task));
-                }
-            }
+        }
+        failures.extend(readers.join_all().await.into_iter().filter_map(Result::err));
+        if !failures.is_empty() {
+            let text = format!("incomplete log stream: {}\n", failures.join("; "));
+            // The client may be gone.
+            let _ = self.to.send(Ok(frame(self.framing, Channel::Daemon, &[text.as_bytes()]))).await;
         }
     }
 
-    async fn read(self, id: TaskId) {
-        let Ok(sight) = self.daemon.cluster.look().await else { return };
-        let Some(task) = sight.state.tasks.get(&id) else { return };
+    async fn read(self, task: Task) -> Result<(), String> {
+        let id = task.id;
         let details = format!(
             "com.docker.swarm.node.id={},com.docker.swarm.service.id={},com.docker.swarm.task.id={id} ",
             task.node,
@@ -118,18 +128,16 @@ impl Reader {
         );
         let mut log = match self.daemon.cluster.task_log(id, self.query).await {
             Ok(log) => log,
-            Err(error) => {
-                // The other tasks are read all the same.
-                tracing::debug!(task = %id, %error, "the output of a task cannot be read");
-                return;
-            }
+            // Its container was removed, with its output.
+            Err(ClusterError::NotFound(_)) => return Ok(()),
+            Err(error) => return Err(format!("task {id}: {error}")),
         };
         loop {
             let block = tokio::select! {
                 block = log.next() => block,
-                () = self.to.closed() => return,
+                () = self.to.closed() => return Ok(()),
             };
-            let Ok(Some(block)) = block else { return };
+            let Some(block) = block.map_err(|error| format!("task {id}: {error}"))? else { return Ok(()) };
             let mut chunk = BytesMut::new();
             for line in block.iter() {
                 let (wanted, channel) = match line.stream {
@@ -154,7 +162,7 @@ impl Reader {
                 );
             }
             if !chunk.is_empty() && self.to.send(Ok(chunk.freeze())).await.is_err() {
-                return;
+                return Ok(());
             }
         }
     }

@@ -2,7 +2,9 @@
 
 mod answers;
 mod cluster;
+mod editing;
 mod files;
+mod journal;
 pub mod leaving;
 mod logs;
 mod nodes;
@@ -20,9 +22,13 @@ use stack_api::routes::Route;
 use stack_model::FileKind;
 
 pub use self::answers::Answers;
+pub use self::journal::Journal;
+pub use self::leaving::Departed;
 use crate::Daemon;
 use crate::cluster::{Call, Part, Sight};
+use crate::decode::{DecodeError, Parameters};
 use crate::error::ApiError;
+use crate::swarm::refused::Refused;
 
 /// A change that takes longer has lost its leader.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -65,6 +71,18 @@ impl FromRequestParts<Daemon> for Manager {
             Part::Controller => Ok(Self(daemon.cluster.look().await?)),
         }
     }
+}
+
+/// Refuses a change that is based on an older version.
+fn in_sequence(parameters: &Parameters, present: u64) -> Result<(), ApiError> {
+    let given = parameters.text("version").unwrap_or_default();
+    let wrong = || DecodeError::Parameter {
+        name: "version",
+        value: given.chars().take(80).collect(),
+        expected: "the Version.Index of the object",
+    };
+    let based_on: u64 = given.parse().map_err(|_| wrong())?;
+    if based_on == present { Ok(()) } else { Err(Refused::OutOfSequence.into()) }
 }
 
 impl Daemon {

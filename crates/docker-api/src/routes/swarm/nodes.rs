@@ -15,7 +15,7 @@ use crate::Daemon;
 use crate::decode::{Parameters, json};
 use crate::error::ApiError;
 use crate::routes::Name;
-use crate::swarm::nodes::{Document, Spec, document, find, list as listed, version};
+use crate::swarm::nodes::{Document, Spec, document, find, list as listed};
 use crate::swarm::refused::Refused;
 
 /// `GET /nodes`.
@@ -39,30 +39,32 @@ pub async fn update(
 ) -> Result<StatusCode, ApiError> {
     let wanted: Spec = json::read(&body)?;
     let node = find(&sight.state, &name, sight.node)?;
-    super::services::in_sequence(&parameters, version(node))?;
+    super::in_sequence(&parameters, node.stamp.revision)?;
     let role = match wanted.role.as_str() {
         "manager" => NodeRole::Controller,
         "worker" => NodeRole::Worker,
         other => return Err(Refused::Invalid(format!("invalid Role: \"{other}\"")).into()),
     };
-    if role != node.role {
-        let text = "the role of a node is fixed: remove the node, and join it again with the other token";
-        return Err(Refused::NotSupported(text.to_owned()).into());
-    }
     let availability = match wanted.availability.as_str() {
         "" | "active" => "active",
-        "drain" => "drain",
-        "pause" => {
-            let text = "the availability `pause` is not supported: `drain` also moves the tasks away";
-            return Err(Refused::NotSupported(text.to_owned()).into());
-        }
+        known @ ("drain" | "pause") => known,
         other => return Err(Refused::Invalid(format!("invalid Availability: \"{other}\"")).into()),
     };
+    if !wanted.name.is_empty() && wanted.name != node.name {
+        return Err(Refused::NotSupported("Name: a node has the name of its host".to_owned()).into());
+    }
     let gone = node.labels.keys().filter(|label| !wanted.labels.contains_key(*label)).map(|label| (label, None));
     let labels: BTreeMap<&String, Option<&String>> =
         wanted.labels.iter().map(|(label, value)| (label, Some(value))).chain(gone).collect();
-    let body = json!({"availability": availability, "labels": labels});
-    daemon.change(routes::UPDATE_NODE, &[&node.id.to_string()], Some(body)).await?;
+    let id = node.id.to_string();
+    if availability != node.availability.as_str() || wanted.labels != node.labels {
+        let body = json!({"availability": availability, "labels": labels, "expected_revision": node.stamp.revision});
+        daemon.change(routes::UPDATE_NODE, &[&id], Some(body)).await?;
+    }
+    // Last: this controller may be the one that ends.
+    if role != node.role {
+        daemon.change(routes::SET_ROLE, &[&id], Some(json!({"role": role}))).await?;
+    }
     Ok(StatusCode::OK)
 }
 

@@ -8,27 +8,21 @@ use base64::Engine as _;
 use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use stack_api::bodies::DeployRequest;
 use stack_api::routes;
-use stack_model::{FileContents, ServiceKey, StackName, StackSpec};
+use stack_model::{ServiceKey, StackName, StackSpec};
 use stack_planner::state::State as ClusterState;
 
-use super::Manager;
+use super::editing::{edit, specification};
+use super::{Manager, in_sequence};
 use crate::Daemon;
-use crate::cluster::{Call, ClusterError};
-use crate::decode::{DecodeError, Parameters, json};
+use crate::decode::{Parameters, json};
 use crate::error::ApiError;
 use crate::routes::Name;
-use crate::swarm::accept;
 use crate::swarm::documents::ServiceSpec;
-use crate::swarm::names::{NAMESPACE, SERVICE_NAME, place, service_name};
+use crate::swarm::names::{NAMESPACE, OWN_NAME, place, service_name};
 use crate::swarm::refused::Refused;
-use crate::swarm::services::{Document, document, find, list as listed, version};
-
-/// A change that others overtake is made anew so many times.
-const ATTEMPTS: usize = 5;
-/// Images are looked up in their registries before a service is accepted.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(60);
+use crate::swarm::services::{Document, document, find, lister, named, version};
+use crate::swarm::{accept, former};
 
 /// `GET /services`.
 pub async fn list(
@@ -38,76 +32,24 @@ pub async fn list(
     parameters: Parameters,
 ) -> Result<Response, ApiError> {
     let (filters, status) = (parameters.filters()?, parameters.flag("status"));
-    daemon.answers.answer(&sight, &address, || Ok(listed(&sight.state, &filters, status)?))
+    daemon.answers.answer(&sight.state, address, lister(&sight.state, &filters, status)?)
 }
 
 /// `GET /services/{id}`.
-pub async fn inspect(Manager(sight): Manager, Name(name): Name) -> Result<Json<Document>, ApiError> {
+pub async fn inspect(
+    Manager(sight): Manager,
+    Name(name): Name,
+    parameters: Parameters,
+) -> Result<Json<Document>, ApiError> {
     let (key, service) = find(&sight.state, &name)?;
-    Ok(Json(document(&sight.state, key, service, false)))
-}
-
-/// Refuses a change that is based on an older version.
-pub fn in_sequence(parameters: &Parameters, present: u64) -> Result<(), ApiError> {
-    let given = parameters.text("version").unwrap_or_default();
-    let wrong = || DecodeError::Parameter {
-        name: "version",
-        value: given.chars().take(80).collect(),
-        expected: "the Version.Index of the object",
-    };
-    let based_on: u64 = given.parse().map_err(|_| wrong())?;
-    if based_on == present { Ok(()) } else { Err(Refused::OutOfSequence.into()) }
-}
-
-/// Changes the specification of a stack, as a deploy does. One that is empty afterwards is removed.
-pub async fn edit(
-    daemon: &Daemon,
-    stack: &StackName,
-    mut change: impl FnMut(&ClusterState, &mut StackSpec) -> Result<(), Refused>,
-) -> Result<(), ApiError> {
-    let mut attempts = 0;
-    loop {
-        attempts += 1;
-        let state = daemon.cluster.look().await?.state;
-        let present = state.stacks.get(stack).filter(|present| !present.removing);
-        let mut spec = match present {
-            Some(present) => (*present.spec).clone(),
-            None => StackSpec {
-                name: stack.clone(),
-                services: std::collections::BTreeMap::default(),
-                networks: std::collections::BTreeMap::default(),
-                volumes: std::collections::BTreeMap::default(),
-                secrets: std::collections::BTreeMap::default(),
-                configs: std::collections::BTreeMap::default(),
-            },
-        };
-        change(&state, &mut spec)?;
-        accept::forget_unused(&mut spec);
-        let own_files = spec.secrets.values().chain(spec.configs.values()).any(|file| !file.external);
-        let is_empty = spec.services.is_empty() && !own_files;
-        let outcome = if is_empty && present.is_some() {
-            daemon.change(routes::REMOVE_STACK, &[stack.as_str()], None).await
-        } else {
-            let mut request = DeployRequest::new(spec, FileContents::default());
-            request.expected_revision = Some(present.map_or(0, |present| present.revision));
-            let body = serde_json::to_value(request).map_err(|_| ApiError::Interrupted)?;
-            let names = vec![stack.to_string()];
-            let call = Call { route: routes::DEPLOY, names, query: None, body: Some(body), patience: PATIENCE };
-            daemon.cluster.call(call).await.map_err(ApiError::from)
-        };
-        match outcome {
-            Ok(_) => return Ok(()),
-            // Somebody else was quicker.
-            Err(ApiError::Cluster(ClusterError::Conflict(_)))
-                if attempts < ATTEMPTS && has_moved(daemon, stack, &state).await => {}
-            Err(error) => return Err(error),
-        }
+    let mut document = document(&sight.state, key, service, false);
+    if parameters.flag("insertDefaults") && document.spec.rollback_config.is_none() {
+        document.spec.rollback_config = document.spec.update_config.clone().map(|mut config| {
+            "pause".clone_into(&mut config.failure_action);
+            config
+        });
     }
-}
-
-async fn has_moved(daemon: &Daemon, stack: &StackName, before: &ClusterState) -> bool {
-    let revision = |state: &ClusterState| state.stacks.get(stack).map(|present| present.revision);
-    daemon.cluster.look().await.is_ok_and(|now| revision(&now.state) != revision(before))
+    Ok(Json(document))
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -115,8 +57,6 @@ async fn has_moved(daemon: &Daemon, stack: &StackName, before: &ClusterState) ->
 struct Login {
     username: String,
     password: String,
-    #[serde(rename = "serveraddress")]
-    server: String,
 }
 
 /// Keeps the login that a client sends along, for the hosts that pull the image.
@@ -129,9 +69,9 @@ async fn keep_login(daemon: &Daemon, headers: &HeaderMap, image: &str) -> Result
     if login.username.is_empty() || login.password.is_empty() {
         return Ok(());
     }
-    let registry = if login.server.is_empty() { stack_model::registry_of(image).to_owned() } else { login.server };
+    let registry = stack_model::registry_of(image);
     let body = json!({"username": login.username, "password": login.password});
-    daemon.change(routes::SET_REGISTRY, &[&registry], Some(body)).await?;
+    daemon.change(routes::SET_REGISTRY, &[registry], Some(body)).await?;
     Ok(())
 }
 
@@ -152,27 +92,28 @@ pub async fn create(
     if wanted.name.is_empty() {
         wanted.name = crate::names::drawn(rand::random(), true);
     }
-    if find(state, &wanted.name).is_ok_and(|(key, service)| service_name(key, &service.spec.labels) == wanted.name) {
-        return Err(Refused::Exists { kind: "service", name: wanted.name }.into());
-    }
     let namespace = wanted.labels.get(NAMESPACE).map(String::as_str);
+    if let Some(Err(error)) = namespace.map(str::parse::<StackName>) {
+        return Err(Refused::of(NAMESPACE, error).into());
+    }
     let invalid = || Refused::Invalid(format!("the name {:?} must be valid as a DNS name component", wanted.name));
-    let place = place(&wanted.name, namespace, |stack| state.stacks.contains_key(stack)).ok_or_else(invalid)?;
-    keep_login(&daemon, &headers, image(&wanted)).await?;
-    edit(&daemon, &place.key.stack, |state, spec| {
-        if state.services.get(&place.key).is_some_and(|service| !service.removing) {
+    let is_taken = |stack: &StackName| state.stacks.get(stack).is_some_and(|stack| !stack.removing);
+    let place = place(&wanted.name, namespace, is_taken).ok_or_else(invalid)?;
+    let change = |state: &ClusterState, spec: &mut StackSpec| {
+        if spec.services.contains_key(&place.key.service) || named(state, &wanted.name).is_some() {
             return Err(Refused::Exists { kind: "service", name: wanted.name.clone() });
         }
         accept::put(state, spec, &place.key.service, &wanted)?;
-        if let Some(service) = spec.services.get_mut(&place.key.service) {
+        if let Some(service) = spec.services.get_mut(&place.key.service).filter(|_| !place.marks.is_empty()) {
             service.labels.extend(place.marks.clone());
-            if !place.marks.is_empty() {
-                service.container.labels.insert(SERVICE_NAME.to_owned(), wanted.name.clone());
-            }
+            service.container.labels.insert(OWN_NAME.to_owned(), wanted.name.clone());
         }
-        Ok(())
-    })
-    .await?;
+        Ok(false)
+    };
+    // A wrong request stores no login.
+    change(state, &mut specification(state, &place.key.stack))?;
+    keep_login(&daemon, &headers, image(&wanted)).await?;
+    edit(&daemon, &place.key.stack, Some(&place.key.service), change).await?;
     Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": null}))))
 }
 
@@ -195,41 +136,36 @@ pub async fn update(
 ) -> Result<Json<Value>, ApiError> {
     let (key, service) = find(&sight.state, &name)?;
     in_sequence(&parameters, version(service))?;
-    if parameters.text("rollback").is_some_and(|text| text == "previous") {
-        return roll_back(&daemon, key).await;
-    }
     let mut wanted: ServiceSpec = json::read(&body)?;
     move_networks(&mut wanted);
-    if wanted.name != service_name(key, &service.spec.labels) {
+    let rolls_back = match parameters.text("rollback").unwrap_or_default() {
+        "" | "none" => false,
+        "previous" => true,
+        other => return Err(Refused::of("rollback", format_args!("expected `previous`, not `{other}`")).into()),
+    };
+    if !rolls_back && wanted.name != service_name(key, &service.spec.labels) {
         return Err(Refused::NotSupported("renaming services is not supported".to_owned()).into());
     }
-    keep_login(&daemon, &headers, image(&wanted)).await?;
-    let based_on = version(service);
-    let mut replaces = false;
-    edit(&daemon, &key.stack, |state, spec| {
-        let present = state.services.get(key).filter(|present| !present.removing);
-        if present.is_none_or(|present| version(present) != based_on) {
-            return Err(Refused::OutOfSequence);
+    let change = |state: &ClusterState, spec: &mut StackSpec| {
+        is_still(state, key, version(service))?;
+        if rolls_back {
+            former::roll_back(state, spec, key).map(|()| false)
+        } else {
+            accept::put(state, spec, &key.service, &wanted)
         }
-        replaces = accept::put(state, spec, &key.service, &wanted)?;
-        Ok(())
-    })
-    .await?;
-    if replaces {
-        daemon.change(routes::RESTART, &[], Some(json!({"services": [key], "before": based_on}))).await?;
+    };
+    change(&sight.state, &mut specification(&sight.state, &key.stack))?;
+    if !rolls_back {
+        keep_login(&daemon, &headers, image(&wanted)).await?;
     }
+    edit(&daemon, &key.stack, Some(&key.service), change).await?;
     Ok(Json(json!({"Warnings": null})))
 }
 
-async fn roll_back(daemon: &Daemon, key: &ServiceKey) -> Result<Json<Value>, ApiError> {
-    edit(daemon, &key.stack, |state, spec| {
-        let previous = state.services.get(key).and_then(|service| service.previous.clone());
-        let none = || Refused::Invalid("service does not have a previous spec".to_owned());
-        spec.services.insert(key.service.clone(), (*previous.ok_or_else(none)?).clone());
-        Ok(())
-    })
-    .await?;
-    Ok(Json(json!({"Warnings": null})))
+/// Refuses a change if another one of the same service came first.
+fn is_still(state: &ClusterState, key: &ServiceKey, based_on: u64) -> Result<(), Refused> {
+    let present = state.services.get(key).filter(|present| !present.removing && version(present) == based_on);
+    present.map(drop).ok_or(Refused::OutOfSequence)
 }
 
 /// `DELETE /services/{id}`.
@@ -239,9 +175,10 @@ pub async fn remove(
     Name(name): Name,
 ) -> Result<StatusCode, ApiError> {
     let (key, _) = find(&sight.state, &name)?;
-    edit(&daemon, &key.stack, |_, spec| {
+    daemon.departed.note(&sight.state, &key.stack);
+    edit(&daemon, &key.stack, Some(&key.service), |_, spec| {
         spec.services.remove(&key.service);
-        Ok(())
+        Ok(false)
     })
     .await?;
     Ok(StatusCode::OK)

@@ -10,7 +10,7 @@ client.swarm.reload()
 assert client.swarm.attrs["JoinTokens"]["Worker"]
 
 nodes = client.nodes.list(filters={"role": "worker"})
-assert [node.attrs["Description"]["Hostname"] for node in nodes] == ["node4"]
+assert [node.attrs["Description"]["Hostname"] for node in nodes] == ["node2"]
 node = client.nodes.get(nodes[0].id)
 node.update({"Role": "worker", "Availability": "active", "Labels": {"zone": "b"}})
 node.reload()

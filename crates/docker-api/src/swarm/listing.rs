@@ -1,0 +1,57 @@
+//! Pure. A listing of services or tasks as JSON. The next one writes only the parts of services that changed.
+
+use std::collections::{BTreeSet, HashMap};
+use std::ops::Range;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use serde::Serialize;
+use stack_model::ServiceKey;
+use stack_planner::events::touched_services;
+use stack_planner::{Service, State};
+
+pub struct Listing {
+    state: Arc<State>,
+    /// An array.
+    pub body: Bytes,
+    /// The documents of each service in `body`, with commas between them.
+    parts: HashMap<ServiceKey, Range<usize>>,
+}
+
+impl Listing {
+    /// `former` was made by the same `documents`.
+    pub fn new<'a, T: Serialize>(
+        state: &'a Arc<State>,
+        former: Option<&Self>,
+        documents: impl Fn(&'a ServiceKey, &'a Service) -> Vec<T>,
+    ) -> serde_json::Result<Self> {
+        let mut body = Vec::with_capacity(former.map_or(0, |former| former.body.len() + former.body.len() / 16));
+        let former: Option<(&Self, BTreeSet<ServiceKey>)> =
+            former.and_then(|former| Some((former, touched_services(&former.state, state)?)));
+        let mut parts = HashMap::with_capacity(state.services.len());
+        body.push(b'[');
+        for (key, service) in &state.services {
+            let start = body.len();
+            let valid = former.as_ref().filter(|(_, touched)| !touched.contains(key));
+            match valid.and_then(|(former, _)| former.body.get(former.parts.get(key)?.clone())) {
+                Some(part) => body.extend_from_slice(part),
+                None => {
+                    for document in documents(key, service) {
+                        body.extend((body.len() > start).then_some(b','));
+                        serde_json::to_writer(&mut body, &document)?;
+                    }
+                }
+            }
+            parts.insert(key.clone(), start..body.len());
+            body.extend((body.len() > start).then_some(b','));
+        }
+        body.pop_if(|last| *last == b',');
+        body.push(b']');
+        Ok(Self { state: Arc::clone(state), body: body.into(), parts })
+    }
+
+    /// Whether it shows this state.
+    pub fn is_of(&self, state: &State) -> bool {
+        self.state.revision == state.revision
+    }
+}

@@ -1,0 +1,73 @@
+//! Pure. Records the last change of services and nodes. It compares the state before and after an entry, so no command can miss one.
+
+use std::sync::Arc;
+
+use imbl::ordmap::DiffItem;
+use stack_model::node::EDITS;
+use stack_model::{Node, Stamp, Timestamp};
+
+use crate::state::{Service, ServiceRecord, State, UpdateState};
+
+/// The stamp of the present entry. Unknown while a controller of an earlier release is there: it would not record the same.
+pub(crate) fn present(state: &State) -> Stamp {
+    if state.controllers_know(EDITS) { Stamp { revision: state.revision, time: state.time } } else { Stamp::default() }
+}
+
+/// Costs as much as the entry changed.
+pub(super) fn record(before: &State, state: &mut State) {
+    let stamp = present(state);
+    let (services, nodes) = (state.services.clone(), state.nodes.clone());
+    for item in before.services.diff(&services) {
+        let (key, record) = match item {
+            DiffItem::Add(key, _) => {
+                state.service_ids.insert(key.docker_id(), key.clone());
+                (key, Some(first(stamp)))
+            }
+            DiffItem::Update { old: (_, old), new: (key, new) } => {
+                let oldest = before.stacks.get(&key.stack).map_or(stamp.time, |stack| stack.created_at);
+                (key, next(old, new, stamp, oldest))
+            }
+            DiffItem::Remove(key, _) => {
+                state.service_ids.remove(&key.docker_id());
+                continue;
+            }
+        };
+        if let Some(service) = state.services.get_mut(key) {
+            service.record = record.filter(|_| !stamp.is_unknown());
+        }
+    }
+    let same =
+        |old: &Node, new: &Node| (old.role, old.availability, &old.labels) == (new.role, new.availability, &new.labels);
+    for item in before.nodes.diff(&nodes) {
+        let id = match item {
+            DiffItem::Add(id, _) => id,
+            DiffItem::Update { old: (_, old), new: (id, new) } if !same(old, new) => id,
+            DiffItem::Update { .. } | DiffItem::Remove(..) => continue,
+        };
+        if let Some(node) = state.nodes.get_mut(id) {
+            node.stamp = stamp;
+        }
+    }
+}
+
+const fn first(stamp: Stamp) -> ServiceRecord {
+    ServiceRecord { created_at: stamp.time, stamp, former: None, rollout: None }
+}
+
+/// `oldest`: the creation time of a service without a record.
+fn next(old: &Service, new: &Service, stamp: Stamp, oldest: Timestamp) -> Option<ServiceRecord> {
+    if old.removing && !new.removing {
+        return Some(first(stamp));
+    }
+    if old.version != new.version || old.spec != new.spec || old.stopped != new.stopped {
+        let created_at = old.record.as_ref().map_or(oldest, |record| record.created_at);
+        let former = (old.version == new.version).then(|| Arc::clone(&old.spec));
+        return Some(ServiceRecord { created_at, stamp, former, rollout: None });
+    }
+    let mut record = old.record.clone()?;
+    let has_ended = new.update.as_ref().is_none_or(|update| matches!(update.state, UpdateState::RolledBack { .. }));
+    if let Some(update) = old.update.as_ref().filter(|_| has_ended && old.update != new.update) {
+        record.rollout = Some((update.started_at, stamp.time));
+    }
+    Some(record)
+}

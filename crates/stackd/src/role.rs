@@ -1,0 +1,67 @@
+//! Follows a promotion or demotion of this host: it gets another identity, and the daemon starts again. Containers continue.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use stack_agent::watch::Session;
+use stack_api::session::Seat;
+use stack_controller::controller::remove_leftovers;
+use stack_controller::identity::{Credentials, authority};
+
+use crate::daemon::{Daemon, Failure, chain};
+
+/// The time between two attempts.
+const PAUSE: Duration = Duration::from_secs(1);
+
+impl Daemon {
+    /// Returns when this host has another role.
+    pub async fn follow_role(self: Arc<Self>, credentials: Arc<Credentials>) {
+        let Some(session) = self.session().await else { return };
+        let own = Seat { raft_id: credentials.identity().raft_id };
+        if own.raft_id.is_none() {
+            // After a crash in a demotion.
+            self.drop_replicated_state();
+        }
+        let mut told = String::new();
+        loop {
+            session.other_seat(own).await;
+            match self.take_role(&session, &credentials, own).await.map_err(|error| chain(error.as_ref())) {
+                Ok(true) => return self.begin_again.notify_one(),
+                Err(reason) if reason != told => {
+                    tracing::info!(reason, "this host cannot take its new role yet");
+                    told = reason;
+                }
+                Ok(false) | Err(_) => {}
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// False: a majority does not confirm the change.
+    async fn take_role(&self, session: &Session, credentials: &Credentials, own: Seat) -> Result<bool, Failure> {
+        let _one_at_a_time = self.membership.lock().await;
+        let (key, request) = authority::new_key()?;
+        let answer = session.ask_for_role(request).await?;
+        if answer.seat == own {
+            return Ok(false);
+        }
+        credentials.change(&self.configuration.state_directory, |identity| {
+            (identity.role, identity.raft_id) = (answer.role, answer.seat.raft_id);
+            (identity.certificate, identity.key) = (answer.certificate, key.to_string());
+        })?;
+        tracing::info!(role = answer.role.as_str(), "this host has a new role: the daemon starts again");
+        if let Some(controller) = self.controller().await {
+            self.set_controller(None, Some("this host changes its role".to_owned())).await;
+            controller.shutdown().await;
+        }
+        self.drop_replicated_state();
+        Ok(true)
+    }
+
+    /// The log of a former controller has all secrets of the cluster.
+    fn drop_replicated_state(&self) {
+        if let Err(error) = remove_leftovers(&self.configuration.state_directory) {
+            tracing::warn!(%error, "the raft log of this former controller is still there");
+        }
+    }
+}
