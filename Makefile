@@ -12,7 +12,7 @@ TEST_PACKAGES := $(BUILD_PACKAGES) busybox-static faketime git runc docker-regis
 DIST_PACKAGES := $(BUILD_PACKAGES) git python3 dpkg-dev rpm xz-utils
 BENCH_PACKAGES := busybox-static iproute2 curl jq dnsmasq-base docker-registry
 
-.PHONY: all build static install dist test-release demo test test-update bench benchmarks bench-hosts bench-images bench-builds bench-networks profile fix lint packages test-packages
+.PHONY: all build static install dist test-release demo test test-update bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks profile fix lint packages test-packages
 
 all: build
 
@@ -61,7 +61,7 @@ test-update: test-packages
 	@scripts/test-update
 
 # Where dockerd is installed, the same work is given to it in the same run.
-bench: bench-hosts bench-images bench-builds bench-networks
+bench: bench-hosts bench-images bench-builds bench-swarm bench-networks
 
 benchmarks: build
 	@scripts/install-packages $(BENCH_PACKAGES)
@@ -82,6 +82,11 @@ bench-images: benchmarks
 bench-builds: benchmarks
 	@scripts/test-clients
 	@$(SUDO) env PATH="$(CURDIR)/target/release:$$PATH" scripts/bench-builds
+
+# Listings of the Swarm API with many services.
+bench-swarm: benchmarks
+	@scripts/test-clients
+	@$(SUDO) env PATH="$(CURDIR)/target/release:$$PATH" RUNNING="$(RUNNING)" SERVICES="$(SERVICES)" scripts/bench-swarm
 
 # The networks between hosts beside what they are made of, and the name server beside a plain one.
 bench-networks: benchmarks
