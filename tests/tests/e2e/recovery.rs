@@ -135,3 +135,45 @@ fn a_backup_brings_a_cluster_back_on_another_host_and_the_containers_go_on() {
     assert!(processes(&tasks).is_superset(&before), "{before:?} {tasks:#?}\n{}", cluster.logs());
     cluster.down();
 }
+
+#[test]
+fn a_backup_alone_brings_twenty_stacks_to_new_hosts() {
+    let cluster = cluster(3, 3, &[]);
+    let names: Vec<String> = (1..=20).map(|number| format!("app{number}")).collect();
+    let service = "{image: 'busybox:test', command: sleep 100000, secrets: [key]}";
+    let file = cluster.file("app.yml", &format!("services: {{web: {service}}}\nsecrets: {{key: {{file: key}}}}\n"));
+    for name in &names {
+        let _ = cluster.file("key", &format!("key of {name}"));
+        cluster.stack_ok(&["deploy", "--detach", "-c", &file, name]);
+    }
+    let passphrase = cluster.file("passphrase", "correct horse\n");
+    cluster.stack_ok(&["cluster", "backup", "backup.age", "--passphrase-file", &passphrase]);
+    let lost = cluster.json(&["node", "ls"]);
+
+    for host in ["node1", "node2", "node3"] {
+        crate::commands::wipe(&cluster, host);
+    }
+    on_ok(&cluster, "node2", &["cluster", "restore", "backup.age", "--passphrase-file", &passphrase]);
+    let token = cluster.file("token", &on_ok(&cluster, "node2", &["cluster", "token", "controller", "--quiet"]));
+    for node in lost.as_array().expect("nodes") {
+        on_ok(&cluster, "node2", &["node", "rm", "--force", node["id"].as_str().expect("an id")]);
+    }
+    // Images are in no backup, and no registry has this one.
+    let image = stack_testkit::root::busybox_tar_file(cluster.scratch());
+    on_soon(&cluster, "node2", &["image", "import", image.to_str().expect("UTF-8"), "busybox:test"]);
+    for host in ["node1", "node3"] {
+        on_ok(&cluster, host, &["cluster", "join", "--token-file", &token, &address(&cluster, "node2")]);
+    }
+    // The operator's context is still valid.
+    for name in &names {
+        cluster.wait(&format!("the secret of {name}"), || {
+            let read = cluster.stack(&["exec", name, "cat", "/run/secrets/key"]);
+            if read.stdout == format!("key of {name}").as_bytes() {
+                Ok(())
+            } else {
+                Err(text(&cluster.stack(&["ps", name])))
+            }
+        });
+    }
+    cluster.down();
+}
