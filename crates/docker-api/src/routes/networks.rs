@@ -242,15 +242,15 @@ pub async fn remove(State(daemon): State<Daemon>, Name(name): Name) -> Result<St
 
 async fn remove_named(daemon: &Daemon, name: &str) -> Result<StatusCode, ApiError> {
     let mut found = daemon.network(name, true, None).await?;
-    if daemon.ended_have_left(found.document.containers.iter().flatten().map(|(id, _)| id.as_str())).await {
-        found = daemon.network(name, true, None).await?;
-    }
     if found.between.is_some() && daemon.cluster.part().await == Part::Controller {
         let full = found.document.name.clone().unwrap_or_default();
         if !swarm::leaving::wait_for_network(daemon, &full).await {
             return Ok(StatusCode::NO_CONTENT);
         }
         found = daemon.network(&full, true, None).await?;
+    }
+    if daemon.ended_have_left(found.document.containers.iter().flatten().map(|(id, _)| id.as_str())).await {
+        found = daemon.network(name, true, None).await?;
     }
     let name = found.document.name.unwrap_or_default();
     if PREDEFINED.contains(&name.as_str()) {

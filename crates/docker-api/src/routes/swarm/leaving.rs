@@ -56,8 +56,10 @@ pub async fn wait_for_network(daemon: &Daemon, name: &str) -> bool {
     let is_leaving = |state: &State| {
         let Some(network) = state.networks.get(name) else { return false };
         let of_stack = network.stack.as_ref().and_then(|stack| state.stacks.get(stack));
-        let ends = |id| state.tasks.get(id).is_none_or(|task| task.desired == DesiredState::Stopped);
         let goes = |key| state.services.get(key).is_none_or(|service| service.removing);
+        // The leader may not have stopped the tasks of a removed service yet.
+        let ends =
+            |id| state.tasks.get(id).is_none_or(|task| task.desired == DesiredState::Stopped || goes(&task.service));
         let has_users = !network.tasks.is_empty() || !network.services.is_empty() || of_stack.is_some();
         has_users
             && network.tasks.keys().all(ends)
