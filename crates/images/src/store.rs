@@ -157,6 +157,16 @@ pub struct Image {
     pub origin: Origin,
 }
 
+impl Image {
+    /// The lower directories of an overlay of this image, top first. overlayfs refuses a directory that is named twice, so only
+    /// the uppermost of equal layers counts: it shadows each entry of the others.
+    #[must_use]
+    pub fn lower_directories(&self) -> Vec<PathBuf> {
+        let mut seen = std::collections::HashSet::new();
+        self.layers.iter().rev().filter(|layer| seen.insert(*layer)).cloned().collect()
+    }
+}
+
 /// What a removal took away.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Removed {

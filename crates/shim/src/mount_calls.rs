@@ -164,7 +164,10 @@ impl FilesystemContext {
 /// # Errors
 /// When the kernel refuses it.
 pub fn overlay(root: &Root) -> io::Result<OwnedFd> {
-    Layers::of(root).overlay()
+    // Containers that an earlier release created can have a repeated layer in their record.
+    let mut seen = BTreeSet::new();
+    let lower: Vec<PathBuf> = root.lower.iter().filter(|layer| seen.insert(*layer)).cloned().collect();
+    Layers { lower: &lower, ..Layers::of(root) }.overlay()
 }
 
 /// The files of an image by themselves, or those at a path of it, as a mount that is not attached yet and that nobody can

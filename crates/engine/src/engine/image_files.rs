@@ -102,7 +102,7 @@ impl ImageFiles {
     ) -> Result<Self, ImageFilesError> {
         let lease = images.lease(image)?;
         let found = images.get(image.as_str())?;
-        let lower: Vec<PathBuf> = found.layers.iter().rev().cloned().collect();
+        let lower = found.lower_directories();
         images.mount_layers(lower.iter().chain(&found.root_template))?;
         let root = apart(|| mount(directory.path(), found.root_template.as_deref(), &lower));
         let root = root.map_err(|source| ImageFilesError::Mount { image: image.clone(), source })?;

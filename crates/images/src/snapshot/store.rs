@@ -170,7 +170,7 @@ impl Snapshots {
         fs::set_permissions(&upper, fs::Permissions::from_mode(0o755))
             .map_err(SnapshotError::io("set the mode of", &upper))?;
 
-        let mut lower: Vec<_> = image.layers.iter().rev().cloned().collect();
+        let mut lower = image.lower_directories();
         if lower.is_empty() {
             lower.push(self.empty.clone());
         }
@@ -202,7 +202,7 @@ impl Snapshots {
     /// alone is the whole image.
     #[must_use]
     pub fn read_only(&self, image: &Image) -> Vec<PathBuf> {
-        let mut lower: Vec<_> = image.layers.iter().rev().cloned().collect();
+        let mut lower = image.lower_directories();
         if lower.len() < 2 {
             // What says that something of a lower layer is not there means something in an overlay alone.
             lower.push(self.empty.clone());
