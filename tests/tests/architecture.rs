@@ -18,7 +18,19 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("stack-api", &["stack-model", "stack-faults"]),
     ("stack-controller", &["stack-model", "stack-planner", "stack-api"]),
     ("stack-backup", &[]),
-    ("stack-agent", &["stack-model", "stack-api", "stack-backup", "stack-engine", "stack-build", "stack-dockerfile"]),
+    ("stack-shipping", &["stack-model"]),
+    (
+        "stack-agent",
+        &[
+            "stack-model",
+            "stack-shipping",
+            "stack-api",
+            "stack-backup",
+            "stack-engine",
+            "stack-build",
+            "stack-dockerfile",
+        ],
+    ),
     ("stack-images", &["stack-oci", "stack-faults"]),
     ("stack-registry", &["stack-images", "stack-oci", "stack-faults"]),
     ("stack-network", &["stack-oci", "stack-faults", "stack-netlink", "stack-tunnel"]),
@@ -52,6 +64,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         "stack",
         &[
             "stack-stackfile",
+            "stack-shipping",
             "stack-dockerfile",
             "stack-api",
             "stack-backup",

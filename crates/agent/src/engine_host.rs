@@ -28,13 +28,14 @@ use crate::docker_socket;
 use crate::encryption::encryption;
 use crate::files::Files;
 use crate::hooks;
-use crate::host::{Host, Observed, ObservedContainer, ObservedState, StepFailure};
+use crate::host::{Host, Observed, ObservedContainer, ObservedState, ObservedVolumes, StepFailure};
+use crate::mounts::{RelativeVolumes, anonymous};
 use crate::names;
 use crate::networks::{HostNetworks, Networks};
 use crate::overlay::{self, Underlay};
 use crate::plan::Step;
 use crate::translate::{
-    DescribedVolume, TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled,
+    DescribedVolume, TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled, slot_of,
 };
 
 /// A registry's credential in the engine's words.
@@ -66,6 +67,7 @@ const LONGEST_COMPLAINT: usize = 300;
 /// The engine of this host.
 pub struct EngineHost {
     engine: Engine,
+    relative: RelativeVolumes,
     tunnels: Arc<Tunnels>,
     node: NodeId,
     node_name: String,
@@ -77,8 +79,8 @@ pub struct EngineHost {
 impl EngineHost {
     /// `node_name`: for placeholders such as `{{.Node.Hostname}}`; `address`: where other hosts reach this one.
     #[must_use]
-    pub const fn new(
-        engine: Engine,
+    pub fn new(
+        relative: RelativeVolumes,
         tunnels: Arc<Tunnels>,
         node: NodeId,
         node_name: String,
@@ -86,7 +88,7 @@ impl EngineHost {
         files: Files,
         address: IpAddr,
     ) -> Self {
-        Self { engine, tunnels, node, node_name, networks, files, address }
+        Self { engine: relative.engine().clone(), relative, tunnels, node, node_name, networks, files, address }
     }
 
     /// Wakes the reconcile loop whenever something happens to a container, until `stop`.
@@ -128,6 +130,8 @@ impl EngineHost {
         self.prepare_files(task, assigned)?;
         let mut config = container_config(task, assigned, place);
         docker_socket::give(&mut config, self.engine.run_directory());
+        self.relative.configure(&assigned.spec, &mut config).await?;
+        anonymous::inherit(&self.engine, &id, &mut config)?;
         self.engine
             .create(Some(id), config)
             .await
@@ -149,7 +153,10 @@ impl EngineHost {
             self.prepare_files(task, &assigned)?;
         }
         let id = container_id(container)?;
-        match self.engine.start(&id).await {
+        let locks = self.relative.before_start(&id).await?;
+        let started = self.engine.start(&id).await;
+        drop(locks);
+        match started {
             Ok(()) => {}
             // Somebody else started it, or an earlier attempt went through after all.
             Err(StartError::State { state: "running", .. }) => {}
@@ -221,6 +228,16 @@ async fn pull_image(
 }
 
 impl EngineHost {
+    async fn remove(&self, container: &str) -> Result<(), StepFailure> {
+        let Some(container) = self.engine.inspect(&container_id(container)?) else { return Ok(()) };
+        let (engine, volumes) = (self.engine.clone(), anonymous::of(&self.engine, &container));
+        let options = RemoveOptions { force: true, volumes: true };
+        engine.remove(&container.id, options).await.map_err(|error| StepFailure::retryable(&error))?;
+        self.relative.release(&container).await;
+        let released = tokio::task::spawn_blocking(move || anonymous::release(&engine, &volumes));
+        released.await.map_err(|error| StepFailure::retryable(&error))
+    }
+
     async fn stop(&self, container: &str, hooks: &[Hook]) -> Result<(), StepFailure> {
         let id = container_id(container)?;
         let grace = self.engine.inspect(&id).and_then(|container| container.config.stop_grace);
@@ -232,7 +249,7 @@ impl EngineHost {
         match self.engine.stop(&id, None).await {
             // Somebody removed it meanwhile: it does not run.
             Ok(()) | Err(StopError::Missing { .. }) => Ok(()),
-            Err(error) => Err(failed(&error)),
+            Err(error) => Err(StepFailure::retryable(&error)),
         }
     }
 }
@@ -279,10 +296,6 @@ fn container_id(text: &str) -> Result<ContainerId, StepFailure> {
     text.parse().map_err(|error| StepFailure { message: full_text(&error), may_heal: false })
 }
 
-fn failed(error: &(dyn std::error::Error + 'static)) -> StepFailure {
-    StepFailure { message: full_text(error), may_heal: true }
-}
-
 /// Pure. Where programs say what went wrong, after progress and traces: the last line that says anything.
 fn last_line(output: &str) -> Option<String> {
     let line = output.lines().rev().map(str::trim).find(|line| !line.is_empty())?;
@@ -290,7 +303,7 @@ fn last_line(output: &str) -> Option<String> {
     Some(line[..end].to_owned())
 }
 
-fn observed(container: &Container) -> ObservedContainer {
+fn observed(container: &Container, volumes: ObservedVolumes) -> ObservedContainer {
     let health = container.health.as_ref().map(|state| state.health);
     let state = match &container.state {
         ContainerState::Created | ContainerState::Starting => ObservedState::Created,
@@ -312,20 +325,20 @@ fn observed(container: &Container) -> ObservedContainer {
     let ports = container.config.ports.iter().map(|port| (port.host_port, port.protocol.as_str())).collect();
     let unhealthy = container.health.as_ref().filter(|state| state.health == Health::Unhealthy);
     let complaint = unhealthy.and_then(|state| last_line(&state.last_output));
-    ObservedContainer { id: container.id.to_string(), state, ports, complaint }
+    ObservedContainer { id: container.id.to_string(), state, ports, complaint, volumes }
 }
 
 impl Host for EngineHost {
     async fn observe(&self) -> Observed {
-        let containers = self
-            .engine
-            .list()
-            .iter()
-            .filter_map(|container| {
-                let task: TaskId = container.labels.get(TASK_LABEL)?.parse().ok()?;
-                Some((task, observed(container)))
-            })
-            .collect();
+        let mut containers = BTreeMap::new();
+        for container in self.engine.list() {
+            let Some(task) = container.labels.get(TASK_LABEL).and_then(|task| task.parse().ok()) else { continue };
+            let anonymous: BTreeSet<String> =
+                anonymous::of(&self.engine, &container).into_iter().map(|volume| volume.target).collect();
+            let heir = if anonymous.is_empty() { None } else { slot_of(&container.labels) };
+            let volumes = ObservedVolumes { written: self.relative.written(&container).await, anonymous, heir };
+            containers.insert(task, observed(&container, volumes));
+        }
         Observed { containers }
     }
 
@@ -334,7 +347,7 @@ impl Host for EngineHost {
         let mtu = match self.engine.overlay().mtu_of(address).await {
             Ok(Some(mtu)) => mtu,
             Ok(None) => DEFAULT_MTU,
-            Err(error) => return Err(failed(&error)),
+            Err(error) => return Err(StepFailure::retryable(&error)),
         };
         let underlay = Underlay { address, mtu };
         let wanted = overlay::overlays(self.node, networks, underlay);
@@ -354,28 +367,24 @@ impl Host for EngineHost {
                     tracing::debug!(steps = done.steps, tables = done.tables, milliseconds, "networks changed");
                 }
             }
-            Err(error) => return Err(failed(&error)),
+            Err(error) => return Err(StepFailure::retryable(&error)),
         }
         if encryption.is_none() {
             tunnels = self.tunnels.set(None).await.map(drop);
         }
-        tunnels.map_err(|error| failed(&error))
+        tunnels.map_err(|error| StepFailure::retryable(&error))
     }
 
     async fn execute(&self, step: &Step) -> Result<(), StepFailure> {
         match step {
-            Step::Pull { assigned, credentials, .. } => pull(&self.engine, assigned, credentials).await,
+            Step::Pull { assigned, credentials, .. } => {
+                pull(&self.engine, assigned, credentials).await?;
+                self.relative.pull(&assigned.spec).await
+            }
             Step::Create { task, assigned } => self.create(*task, assigned).await,
             Step::Start { task, container, hooks, .. } => self.start(*task, container, hooks).await,
             Step::Stop { container, hooks, .. } => self.stop(container, hooks).await,
-            Step::Remove { container, .. } => {
-                let id = container_id(container)?;
-                if self.engine.inspect(&id).is_none() {
-                    return Ok(());
-                }
-                let options = RemoveOptions { force: true, volumes: true };
-                self.engine.remove(&id, options).await.map_err(|error| failed(&error))
-            }
+            Step::Remove { container, .. } => self.remove(container).await,
         }
     }
 }

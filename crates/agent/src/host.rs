@@ -1,7 +1,7 @@
 //! The agent's interface to a host: observe it, execute a step. The engine and the simulated host implement it, and both pass the
 //! same conformance test.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,19 @@ pub struct ObservedContainer {
     pub ports: Vec<(u16, &'static str)>,
     /// What its newest health check said, where that one made it unhealthy.
     pub complaint: Option<String>,
+    /// Its data outside of the volumes that the stack file names.
+    pub volumes: ObservedVolumes,
+}
+
+/// The data of a container outside of the volumes that the stack file names.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ObservedVolumes {
+    /// The volumes of relative mounts that a container has written to.
+    pub written: BTreeSet<String>,
+    /// The paths with an anonymous volume.
+    pub anonymous: BTreeSet<String>,
+    /// The slot whose next container takes them over, as `STACK/SERVICE.SLOT`. `None`: there are none.
+    pub heir: Option<String>,
 }
 
 /// How a container is.
@@ -65,6 +78,12 @@ pub struct StepFailure {
     pub message: String,
     /// The same step may work later: the registry is down, the disk full, a port taken.
     pub may_heal: bool,
+}
+
+impl StepFailure {
+    pub(crate) fn retryable(error: &(dyn std::error::Error + 'static)) -> Self {
+        Self { message: stack_api::error::full_text(error), may_heal: true }
+    }
 }
 
 /// A host, to the agent.

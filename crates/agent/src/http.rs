@@ -35,6 +35,7 @@ use crate::http_volumes;
 use crate::loaded::Loaded;
 use crate::log_blocks;
 use crate::log_lines::Form;
+use crate::mounts::{self, RelativeVolumes};
 use crate::networks::Networks;
 use crate::one_off::{self, OneOff};
 use crate::pulling;
@@ -71,6 +72,7 @@ pub fn host_routes(
     loaded: &Loaded,
     builds: &Builds,
     usage: &Usage,
+    relative: &RelativeVolumes,
 ) -> Vec<(Route, Router)> {
     let shared = (engine.clone(), loaded.sharing().clone());
     let loading = (engine.clone(), loaded.clone());
@@ -89,7 +91,11 @@ pub fn host_routes(
         let router = Router::new().route(route.path, handler.layer(DefaultBodyLimit::disable()));
         (route, router.with_state(builds.clone()))
     };
-    let one_off = OneOff::new(engine.clone(), networks.clone(), examined.2.node);
+    let mount_relative = |route: Route, handler: MethodRouter<RelativeVolumes>| {
+        let limit = DefaultBodyLimit::max(stack_model::shipping::MAX_LISTING_BYTES);
+        (route, Router::new().route(route.path, handler.layer(limit)).with_state(relative.clone()))
+    };
+    let one_off = OneOff::new(engine.clone(), relative.clone(), networks.clone(), examined.2.node);
     vec![
         mount_build(routes::HOST_BUILD_CONTEXT, post(http_builds::context)),
         mount_build(routes::HOST_BUILD_FILES, post(http_builds::files)),
@@ -112,6 +118,8 @@ pub fn host_routes(
         mount(routes::HOST_VOLUME_BACKUP, get(http_volume_data::backup)),
         mount(routes::HOST_VOLUME_RESTORE, put(http_volume_data::restore).layer(DefaultBodyLimit::disable())),
         mount(routes::HOST_VOLUME_SAVE, post(volume_backups::save)),
+        mount_relative(routes::HOST_VOLUME_PREVIEW, post(mounts::http::preview)),
+        mount_relative(routes::HOST_VOLUME_DISCARD, post(mounts::http::discard)),
         mount_sharing(routes::HOST_VOLUME_OFFER, post(http_volume_data::offer)),
         mount_sharing(routes::HOST_VOLUME_FETCH, post(http_volume_data::fetch)),
         mount_sharing(routes::HOST_VOLUME_TRANSFER, get(http_volume_data::transfer)),

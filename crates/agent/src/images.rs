@@ -103,8 +103,7 @@ async fn round(
     let wanted: BTreeSet<String> = {
         let ledger = ledger.lock().await;
         let of_tasks = ledger.assignment().tasks.values();
-        let images = of_tasks.flat_map(|task| task.spec.container.images());
-        images.filter_map(|image| image.digest.as_ref()).map(ToString::to_string).collect()
+        of_tasks.flat_map(|task| task.spec.container.image_digests()).map(ToString::to_string).collect()
     };
     let containers = engine.list();
     let of_containers: BTreeSet<String> = containers.iter().flat_map(Container::images).map(str::to_owned).collect();

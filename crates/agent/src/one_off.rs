@@ -21,6 +21,7 @@ use crate::files::Files;
 use crate::host::StepFailure;
 use crate::http::Refusal;
 use crate::http_tasks::frames;
+use crate::mounts::RelativeVolumes;
 use crate::networks::Networks;
 use crate::task_streams::{self, Process, begin, outgoing, terminal_size};
 use crate::translate::{TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled};
@@ -36,20 +37,21 @@ const NOT_STARTED: i32 = 125;
 #[derive(Clone)]
 pub(crate) struct OneOff {
     engine: Engine,
+    relative: RelativeVolumes,
     networks: Networks,
     node: NodeId,
 }
 
 impl OneOff {
     /// Removes the containers of a former daemon: their clients are gone.
-    pub(crate) fn new(engine: Engine, networks: Networks, node: NodeId) -> Self {
+    pub(crate) fn new(engine: Engine, relative: RelativeVolumes, networks: Networks, node: NodeId) -> Self {
         for container in engine.list() {
             if container.labels.get(LABEL).is_some_and(|daemon| *daemon != *DAEMON) {
                 let engine = engine.clone();
                 tokio::spawn(async move { remove(&engine, &container.id).await });
             }
         }
-        Self { engine, networks, node }
+        Self { engine, relative, networks, node }
     }
 }
 
@@ -101,7 +103,7 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
     let (wanted, incoming) = begin::<HostRunRequest>(body).await?;
     let HostRunRequest { run, id: task, node_name, assigned, contents, credentials, joins } = wanted;
     let internal = |error: &(dyn std::error::Error + 'static)| Refusal::of(ErrorCode::Internal, error);
-    let OneOff { engine, networks, node } = host;
+    let OneOff { engine, relative, networks, node } = host;
     pull(&engine, &assigned, &credentials).await.map_err(refusal)?;
     let files = Files::of_one(engine.run_directory(), contents);
     let known = networks.wanted();
@@ -117,14 +119,17 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
             |name: &String| NetworkEndpoint { name: name.clone(), between_hosts: true, ..NetworkEndpoint::default() };
         config.networks = assigned.spec.networks.keys().map(endpoint).collect();
     }
-    let config = adapted(config, run, task, joins);
     let id: ContainerId = task.to_string().parse().map_err(|error| internal(&error))?;
     let cleaning = Cleaning { engine: engine.clone(), id: id.clone(), files: files.clone(), task };
     files.prepare(task, &assigned.spec.files, &|text| filled(text, task, &assigned, place)).map_err(refusal)?;
+    relative.configure(&assigned.spec, &mut config).await.map_err(refusal)?;
+    let config = adapted(config, run, task, joins);
     engine.create(Some(id.clone()), config).await.map_err(|error| Refusal::of(ErrorCode::Unprocessable, &error))?;
     let attachment = engine.attach_patiently(&id, streams).await.map_err(|error| internal(&error))?;
     let (sender, answer) = outgoing();
+    let locks = relative.before_start(&id).await.map_err(refusal)?;
     let started = engine.start(&id).await;
+    drop(locks);
     tokio::spawn(async move {
         let _cleaning = cleaning;
         match started {

@@ -133,11 +133,14 @@ pub fn plan(want: &Assignment, have: &Observed, circumstances: Circumstances<'_>
     let mut ends = Vec::new();
     let mut begins = Steps::default();
     let mut leaving_ports = LeavingPorts::new();
+    // Slots whose anonymous volumes a stopping container still writes to.
+    let mut handing_over = BTreeSet::new();
     for (task, container) in &have.containers {
         let assigned = want.tasks.get(task);
         let stays = assigned.is_some_and(|assigned| assigned.desired == DesiredState::Running);
         let runs = matches!(container.state, ObservedState::Running { .. });
         if runs && !stays {
+            handing_over.extend(&container.volumes.heir);
             leaving_ports.extend(container.ports.iter().map(|(number, protocol)| (*number, *protocol, assigned)));
         }
         if circumstances.busy.contains(task) || stays {
@@ -150,7 +153,7 @@ pub fn plan(want: &Assignment, have: &Observed, circumstances: Circumstances<'_>
         if runs {
             let hooks = assigned.map(|assigned| assigned.spec.container.pre_stop.clone()).unwrap_or_default();
             ends.push(Step::Stop { task: *task, container: container.id.clone(), unhealthy: false, hooks });
-        } else if assigned.is_none() {
+        } else if assigned.is_none() && !awaits_heir(container, want, have) {
             ends.push(Step::Remove { task: *task, container: container.id.clone() });
         }
     }
@@ -158,11 +161,25 @@ pub fn plan(want: &Assignment, have: &Observed, circumstances: Circumstances<'_>
         if assigned.desired == DesiredState::Running && !circumstances.busy.contains(task) {
             let container = have.containers.get(task);
             let step = next_step(*task, assigned, container, want, &leaving_ports, circumstances, &mut begins);
-            begins.steps.extend(step);
+            let waits = matches!(step, Some(Step::Create { .. })) && handing_over.contains(&slot_name(assigned));
+            begins.steps.extend(step.filter(|_| !waits));
         }
     }
     ends.append(&mut begins.steps);
     Steps { steps: ends, wake_at: begins.wake_at }
+}
+
+/// As in [`crate::ObservedVolumes::heir`].
+#[must_use]
+pub fn slot_name(assigned: &AssignedTask) -> String {
+    format!("{}.{}", assigned.service, assigned.slot)
+}
+
+/// Whether the removal of a container would delete anonymous volumes that its slot still needs on this host.
+fn awaits_heir(container: &ObservedContainer, want: &Assignment, have: &Observed) -> bool {
+    let Some(slot) = &container.volumes.heir else { return false };
+    let mut heirs = want.tasks.iter().filter(|(_, assigned)| slot_name(assigned) == *slot).peekable();
+    heirs.peek().is_some() && heirs.all(|(task, _)| !have.containers.contains_key(task))
 }
 
 /// Whether it is too early for a step. The pass is then repeated at that time.

@@ -54,6 +54,8 @@ fn status(
     let mut status = TaskStatus {
         restarts: memory.restarts,
         container: container.map(|container| container.id.clone()),
+        written_volumes: container.map(|container| container.volumes.written.clone()).unwrap_or_default(),
+        anonymous_volumes: container.map(|container| container.volumes.anonymous.clone()).unwrap_or_default(),
         ..TaskStatus::assigned(now)
     };
     // Since when, where the container itself tells it.

@@ -46,10 +46,10 @@ fn placeholders<'a>(task: TaskId, assigned: &'a AssignedTask, place: TaskHost<'a
     }
 }
 
-/// A text with the placeholders of a task filled in.
+/// The content of a secret or config with its templates filled in.
 #[must_use]
 pub fn filled(text: &str, task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> String {
-    placeholders(task, assigned, place).fill(text)
+    placeholders(task, assigned, place).fill_file(text, &assigned.spec.container.environment)
 }
 
 /// The container of a task. The image is named by the digest that the task is pinned to.
@@ -208,6 +208,11 @@ fn own_labels(task: TaskId, assigned: &AssignedTask) -> BTreeMap<String, String>
         ("stack.service".to_owned(), key.service.to_string()),
         ("stack.slot".to_owned(), assigned.slot.to_string()),
     ])
+}
+
+/// The slot of a task's container, as in [`crate::plan::slot_name`].
+pub(crate) fn slot_of(labels: &BTreeMap<String, String>) -> Option<String> {
+    Some(format!("{}/{}.{}", labels.get("stack.stack")?, labels.get("stack.service")?, labels.get("stack.slot")?))
 }
 
 /// The labels that containers of Docker Swarm have. Programs on the host find the service of a container by them.

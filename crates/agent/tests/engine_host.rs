@@ -84,8 +84,15 @@ async fn conforms(root: PathBuf, cgroup: &str) {
     let files = stack_agent::files::Files::new(&root.join("run"));
     let tunnels =
         Tunnels::open(TunnelsConfig::default(), "stack", files.root().join("tunnels")).expect("tunnels").into();
-    let host =
-        EngineHost::new(engine.clone(), tunnels, NodeId::from_bits(1), "host".to_owned(), networks, files, address);
+    let host = EngineHost::new(
+        stack_agent::RelativeVolumes::new(engine.clone()),
+        tunnels,
+        NodeId::from_bits(1),
+        "host".to_owned(),
+        networks,
+        files,
+        address,
+    );
     let outcome = tokio::spawn(async move { conformance(&host, &workload(&digest)).await }).await;
     for container in engine.list() {
         let options = RemoveOptions { force: true, volumes: true };

@@ -309,3 +309,14 @@ fn a_task_that_ended_never_starts_again() {
     assert_eq!(agent.settle(), [""; 0]);
     assert_eq!(agent.says(1).phase, Phase::Complete);
 }
+
+#[test]
+fn anonymous_volumes_are_handed_over_after_the_stop_and_before_the_removal() {
+    let keeper = || web().command(&["serve", "keep"]);
+    let mut agent = running(keeper());
+    agent.drop_task(1);
+    agent.assign(2, keeper());
+    assert_eq!(agent.settle(), ["stop 1", "pull 2", "create 2", "remove 1", "start 2"]);
+    agent.drop_task(2);
+    assert_eq!(agent.settle(), ["stop 2", "remove 2"]);
+}

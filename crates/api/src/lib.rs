@@ -13,6 +13,7 @@ pub mod openapi;
 pub mod recovery;
 pub mod routes;
 pub mod session;
+pub mod shipping;
 pub mod task_log;
 pub mod tasks;
 pub mod views;

@@ -94,6 +94,7 @@ routes! { GENERAL:
     STACK = "GET" "/v1/stacks/{stack}" Operator None => Some("StackDetail"), "One stack, with its spec";
     DEPLOY = "PUT" "/v1/stacks/{stack}" Operator Some("DeployRequest") => Some("DeployResponse"), "Deploy a stack";
     REMOVE_STACK = "DELETE" "/v1/stacks/{stack}" Operator None => Some("Written"), "Remove a stack";
+    PREVIEW_MOUNT = "POST" "/v1/stacks/{stack}/mounts/preview" Operator Some("MountRequest") => Some("MountPreview"), "Compare the files of a relative mount with the cluster";
     PLAN = "POST" "/v1/stacks/{stack}/plan" Operator Some("DeployRequest") => Some("PlanView"), "Preview of a deploy";
     STACK_STATUS = "GET" "/v1/stacks/{stack}/status" Operator None => Some("StackStatus"), "How a stack stands, waiting for news if asked";
     SERVICES = "GET" "/v1/services" Operator None => Some("ServiceView[]"), "All services, or those of a stack";
@@ -186,6 +187,8 @@ routes! { GENERAL:
     HOST_VOLUME_BACKUP = "GET" "/v1/host/volumes/{volume}/data" Controller None => None, "The data of a volume of this host, as a tar archive";
     HOST_VOLUME_RESTORE = "PUT" "/v1/host/volumes/{volume}/data" Controller None => None, "Replace the data of a volume of this host by a tar archive";
     HOST_VOLUME_SAVE = "POST" "/v1/host/volumes/{volume}/save" Controller Some("SaveVolumeRequest") => None, "Write a backup of a volume of this host to its place";
+    HOST_VOLUME_PREVIEW = "POST" "/v1/host/volumes/{volume}/preview" Controller Some("HostMountRequest") => Some("HostMountPreview"), "Compare the files of a relative mount with its volume on this host";
+    HOST_VOLUME_DISCARD = "POST" "/v1/host/volumes/{volume}/discard" Controller None => None, "Remove an unused volume if it has only unchanged shipped files";
     HOST_VOLUME_OFFER = "POST" "/v1/host/volumes/{volume}/offer" Controller Some("OfferVolumeRequest") => None, "Permit another host to get the data of a volume";
     HOST_VOLUME_FETCH = "POST" "/v1/host/volumes/{volume}/fetch" Controller Some("FetchVolumeRequest") => None, "Get the data of a volume from another host";
     HOST_VOLUME_TRANSFER = "GET" "/v1/host/volumes/{volume}/transfer" Member None => None, "The data of a volume, for the host that it was offered to";

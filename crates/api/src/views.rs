@@ -234,6 +234,9 @@ pub struct TaskView {
     /// When it was decided.
     #[schema(value_type = u64)]
     pub created_at: Timestamp,
+    /// The paths in its container with an anonymous volume.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub anonymous_volumes: Vec<String>,
 }
 
 /// One stack in a listing.
@@ -292,6 +295,9 @@ pub struct ResolvedImage {
     pub digest: Digest,
     /// Where the answer came from.
     pub source: ImageSource,
+    /// Why the digest may differ from the one that the registry has now.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// Where an image's digest came from.
@@ -325,6 +331,9 @@ pub struct DeployResponse {
     /// Remarks for people.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// Data that services no longer see.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_warnings: Vec<String>,
 }
 
 /// What `POST /v1/stacks/{stack}/plan` answers: what a deploy would do at once.
@@ -341,6 +350,12 @@ pub struct PlanView {
     /// The services whose images would be built. `stack plan` fills it in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub builds: Vec<String>,
+    /// Data that the deploy would detach or lose, and conflicts of shipped files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub data_warnings: Vec<String>,
+    /// The content that leaves the client. `stack plan` fills it in.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub uploads: Vec<crate::shipping::Upload>,
 }
 
 /// What would happen to one service.

@@ -64,7 +64,7 @@ async fn carry_out(session: &Session, command: Command) -> Result<ExitCode, Fail
         Command::Node(command) => commands::node::run(session, command).await,
         Command::Deploy(arguments) => commands::deploy::deploy(session, arguments).await,
         Command::Build(arguments) => commands::build::build(session, arguments).await,
-        Command::Plan(arguments) => commands::deploy::plan(session, arguments).await,
+        Command::Plan(arguments) => commands::plan::plan(session, arguments).await,
         Command::Check(arguments) => commands::check::check(&arguments),
         Command::Config(arguments) => commands::config::config(session, &arguments).await,
         Command::Explain { code } => commands::check::explain(&code),

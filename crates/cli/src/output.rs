@@ -65,6 +65,23 @@ pub fn hint(text: &str) {
     story(&format!("{style}hint:{style:#} {text}"));
 }
 
+/// A fact that needs no action.
+pub fn note(text: &str) {
+    story(&format!("note: {text}"));
+}
+
+/// The result may differ from the user's intent.
+pub fn warning(text: &str) {
+    let style = anstyle::AnsiColor::Yellow.on_default().bold();
+    story(&format!("{style}warning:{style:#} {text}"));
+}
+
+/// Data is lost, detached, or in conflict.
+pub fn data_warning(text: &str) {
+    let style = anstyle::AnsiColor::Red.on_default().bold();
+    story(&format!("{style}DATA WARNING:{style:#} {text}"));
+}
+
 /// Why the command failed.
 pub fn failure(failure: &Failure) {
     let style = anstyle::AnsiColor::Red.on_default().bold();

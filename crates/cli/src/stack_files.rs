@@ -85,6 +85,8 @@ impl Gathered {
         let given = arguments.project_directory.as_deref().map(std::path::absolute).transpose()?;
         let (mut paths, _name) = arguments.meant();
         let mut variables = Variables::of_process(arguments);
+        // Shells set it. Compose has it also under sudo, cron and CI runners that do not.
+        variables.process.entry("PWD".to_owned()).or_insert_with(|| current.display().to_string());
         // Which files they are may stand in the first `.env`; theirs may be another one.
         let first = match (&given, paths.first()) {
             (Some(directory), _) => directory.clone(),
@@ -155,6 +157,8 @@ pub struct Asked {
     pub request: DeployRequest,
     /// The images that are built.
     pub builds: Vec<Build>,
+    /// The paths of relative mounts.
+    pub mounted_paths: Vec<stack_stackfile::MountedPath>,
 }
 
 /// Reads the files. Warnings and errors are printed.
@@ -162,10 +166,16 @@ pub fn read(arguments: &FileArguments) -> Result<Asked, Failure> {
     let gathered = Gathered::read(arguments)?;
     match gathered.with(arguments, parse) {
         Ok(parsed) => {
-            tell(&parsed.warnings);
+            // Notes get one line each, so that warnings stand out. `stack check` shows them in full.
+            let (notes, warnings): (Vec<_>, Vec<_>) =
+                parsed.warnings.into_iter().partition(|found| found.code.is_note());
+            for note in &notes {
+                output::story(stack_stackfile::render(note).lines().next().unwrap_or_default());
+            }
+            tell(&warnings);
             let origin = origin::of(Path::new(&gathered.directory), parsed.named_by_directory);
             let request = DeployRequest { origin: Some(origin), ..DeployRequest::new(parsed.spec, parsed.contents) };
-            Ok(Asked { request, builds: parsed.builds })
+            Ok(Asked { request, builds: parsed.builds, mounted_paths: parsed.mounted_paths })
         }
         Err(diagnostics) => {
             tell(&diagnostics);
@@ -260,10 +270,7 @@ impl Variables {
                 Failure::new(ExitCode::StackFile, format!("{}:{}: {error}", path.display(), error.line()))
                     .with_hint("each line is `NAME=VALUE`; put a value with spaces, `#` or quotes in single quotes")
             })?;
-            for (line, name) in parsed.left_out {
-                output::story(&format!("{}:{line}: `{name}` begins with a digit and is left out", path.display()));
-            }
-            read.extend(parsed.values);
+            read.extend(parsed.into_variables());
         }
         for (name, value) in read {
             self.files.entry(name).or_insert(value);

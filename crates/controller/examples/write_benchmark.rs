@@ -32,7 +32,9 @@ impl ImageResolver for NoRegistry {
         _credential: Option<&'call RegistryCredential>,
     ) -> BoxFuture<'call, Result<Digest, ResolveImageError>> {
         let reference = reference.to_owned();
-        Box::pin(async move { Err(ResolveImageError { reference, reason: "a benchmark has no registry".to_owned() }) })
+        Box::pin(async move {
+            Err(ResolveImageError { reference, reason: "a benchmark has no registry".to_owned(), login_failed: false })
+        })
     }
 }
 

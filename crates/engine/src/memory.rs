@@ -14,7 +14,7 @@ pub fn keep_in_memory(directory: &Path, name: &str) -> io::Result<bool> {
     if statfs(directory)?.filesystem_type() == TMPFS_MAGIC {
         return Ok(false);
     }
-    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let tmpfs = |options: &str| mount(Some(name), directory, Some("tmpfs"), flags, Some(options));
     // Kernels before 6.4 do not have the option `noswap`.
     tmpfs("mode=0700,noswap").or_else(|_| tmpfs("mode=0700"))?;

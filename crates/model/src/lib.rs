@@ -15,6 +15,7 @@ pub mod origin;
 pub mod placeholders;
 pub mod report;
 pub mod schedule;
+pub mod shipping;
 pub mod spec;
 mod stamp;
 pub mod swarm;

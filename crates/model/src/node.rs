@@ -88,10 +88,12 @@ pub const OPENS_TASKS: u32 = 7;
 pub const RUNS_JOBS: u32 = 7;
 /// The first one whose controllers change single services, pause nodes and label files.
 pub const EDITS: u32 = 7;
+/// The first one whose nodes keep shipped files in the volumes of relative mounts.
+pub const SHIPS_FILES: u32 = 8;
 /// The first one whose nodes change their role.
 pub const CHANGES_ROLES: u32 = 7;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 7;
+pub const PROTOCOL: u32 = 8;
 
 /// What a node says of itself when it registers. Written by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -126,6 +128,9 @@ pub struct NodeDescription {
     /// The port of the registry that it offers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<u16>,
+    /// The DNS names and addresses in the `registry_certificate` of its configuration.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub registry_names: Vec<String>,
     /// How it takes part in encrypted networks; `None`: it has not said so yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<NodeEncryption>,

@@ -26,12 +26,30 @@ impl Placeholders<'_> {
     /// The text with every placeholder that is known replaced; others stay as they are.
     #[must_use]
     pub fn fill(&self, text: &str) -> String {
+        Self::replace(text, |name| self.value(name))
+    }
+
+    /// The same for a secret or config, which can also have `{{ env "NAME" }}`. As in Swarm, an unset variable is empty.
+    #[must_use]
+    pub fn fill_file(&self, text: &str, environment: &BTreeMap<String, String>) -> String {
+        let variable = |name: &str| environment.get(name).map(|value| self.fill(value)).unwrap_or_default();
+        Self::replace(text, |inside| Self::variable_name(inside).map(variable).or_else(|| self.value(inside)))
+    }
+
+    /// The name in `env "NAME"`.
+    #[must_use]
+    pub fn variable_name(inside: &str) -> Option<&str> {
+        let name = inside.strip_prefix("env ")?.trim_start().strip_prefix('"')?.strip_suffix('"')?;
+        (!name.contains(['"', '\\'])).then_some(name)
+    }
+
+    fn replace(text: &str, value: impl Fn(&str) -> Option<String>) -> String {
         let mut filled = String::with_capacity(text.len());
         let mut rest = text;
         while let Some((before, after)) = rest.split_once("{{") {
             let Some((inside, tail)) = after.split_once("}}") else { break };
             filled.push_str(before);
-            match self.value(inside.trim()) {
+            match value(inside.trim()) {
                 Some(value) => filled.push_str(&value),
                 None => {
                     filled.push_str("{{");

@@ -1,6 +1,6 @@
 //! Pure. The report of a host, written by its agent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_oci::Health;
@@ -46,6 +46,12 @@ pub struct TaskStatus {
     /// Its images could not be fetched, several times in a row.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_image: bool,
+    /// The full names of its relative mounts' volumes that a container on this host has written to.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub written_volumes: BTreeSet<String>,
+    /// The paths in its container with an anonymous volume, such as an image's `VOLUME`.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub anonymous_volumes: BTreeSet<String>,
     /// When `phase` or `ready` last changed, by the host's clock.
     pub since: Timestamp,
 }
@@ -67,6 +73,8 @@ impl TaskStatus {
             pid: None,
             prepared: false,
             lacks_image: false,
+            written_volumes: BTreeSet::new(),
+            anonymous_volumes: BTreeSet::new(),
             since: now,
         }
     }

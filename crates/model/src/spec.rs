@@ -20,6 +20,7 @@ use crate::files::{FileKind, SharedFile};
 use crate::lifecycle::Dependency;
 use crate::name::{ServiceName, StackName};
 use crate::node::{FORGETS_VOLUMES, MOVES_VOLUMES};
+use crate::shipping::RelativeMount;
 use crate::task::Slot;
 use crate::time::Milliseconds;
 
@@ -46,6 +47,11 @@ pub struct StackSpec {
 }
 
 impl StackSpec {
+    /// The relative mounts of all services, with the keys of their volumes.
+    pub fn relative_mounts(&self) -> impl Iterator<Item = (&String, &RelativeMount)> {
+        self.services.values().flat_map(|service| &service.container.relative_mounts)
+    }
+
     /// Its secrets or its configs.
     #[must_use]
     pub const fn files(&self, kind: FileKind) -> &BTreeMap<String, SharedFile> {

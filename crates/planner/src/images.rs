@@ -8,7 +8,9 @@ use std::time::Duration;
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
-use stack_model::{Availability, Digest, ManifestSummary, NodeId, Readiness, Reference, ServiceKey, Timestamp};
+use stack_model::{
+    Availability, Digest, ManifestSummary, NodeId, Readiness, Reference, ServiceKey, Timestamp, shipping,
+};
 
 use crate::rejected::Rejected;
 use crate::state::State;
@@ -117,17 +119,44 @@ const MIRRORED: &str = "mirror/";
 /// `ghcr.io/team/app` an image that was pushed under this name, or one of that registry.
 #[must_use]
 pub fn names_of_path(path: &str) -> Vec<String> {
-    let registry = path.split_once('/').map(|(first, _)| first);
-    let registry = registry.filter(|first| first.contains('.') || *first == "localhost");
-    let Some(registry) = registry else {
+    let Some(name) = with_registry(path) else {
         return path.parse::<Reference>().map(|name| vec![name.name()]).unwrap_or_default();
     };
-    let mirrored = mirrored_name(path);
-    match registry {
-        "docker.io" => vec![mirrored],
-        // A name of the interface has no colon.
-        _ => vec![path.replacen('_', ":", 1), mirrored],
-    }
+    // Earlier releases took the first `_` for the colon of a port, wherever it was.
+    let misspelt = Some(path.replacen('_', ":", 1)).filter(|misspelt| *misspelt != name);
+    let name = name.parse::<Reference>().map_or(name, |parsed| parsed.name());
+    [Some(name), Some(mirrored_name(path)), misspelt].into_iter().flatten().collect()
+}
+
+/// The name that a path of the registry's interface stands for, if it begins with another registry. There `_` is the colon of a port.
+#[must_use]
+pub fn with_registry(path: &str) -> Option<String> {
+    let (registry, rest) = path.split_once('/').filter(|(first, _)| first.contains('.') || *first == "localhost")?;
+    Some(format!("{}/{rest}", registry.replacen('_', ":", 1)))
+}
+
+/// The rest of a name or pattern that begins with the registry of one of the cluster's hosts.
+#[must_use]
+pub fn own_path<'a>(state: &State, name: &'a str) -> Option<&'a str> {
+    let (registry, path) = name.split_once('/')?;
+    let (host, port) = match registry.rsplit_once(':') {
+        Some((host, port)) => (host.trim_matches(['[', ']']), port.parse().ok()?),
+        None if registry.contains('.') => (registry, 443),
+        None => return None,
+    };
+    let is_own = |node: &stack_model::Node| {
+        let address = node.address.ip().to_string();
+        let mut names =
+            [&node.name, &node.description.hostname, &address].into_iter().chain(&node.description.registry_names);
+        node.description.registry == Some(port) && names.any(|name| name.eq_ignore_ascii_case(host))
+    };
+    state.nodes.values().any(is_own).then_some(path)
+}
+
+/// Whether a repository of the state came from another registry through the cluster's own.
+#[must_use]
+pub fn is_mirrored(name: &str) -> bool {
+    name.starts_with(MIRRORED)
 }
 
 /// The full name of a repository that comes from another registry.
@@ -239,9 +268,36 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
     };
     let uses = |(_, service): &(&ServiceKey, &crate::state::Service)| {
         let specs = std::iter::once(&service.spec).chain(&service.previous);
-        specs.flat_map(|spec| spec.container.images()).any(|named| is_it(named.digest.as_ref()))
+        specs.flat_map(|spec| spec.container.image_digests()).any(|digest| is_it(Some(digest)))
     };
-    state.services.iter().find(uses).map(|(key, _)| key.clone())
+    state.services.iter().find(uses).map(|(key, _)| key.clone()).or_else(|| former_shipper(state, image))
+}
+
+/// A service with these shipped files in the history of its stack. No registry could supply them for a rollback.
+fn former_shipper(state: &State, image: &Digest) -> Option<ServiceKey> {
+    if !is_shipped(state, image) {
+        return None;
+    }
+    let specs = state
+        .stacks
+        .values()
+        .flat_map(|stack| stack.versions.iter().filter_map(|version| version.spec.as_ref()).chain([&stack.spec]));
+    specs.into_iter().find_map(|spec| {
+        let mut services = spec.services.iter();
+        let (name, _) =
+            services.find(|(_, service)| service.container.image_digests().any(|digest| digest == image))?;
+        Some(ServiceKey { stack: spec.name.clone(), service: name.clone() })
+    })
+}
+
+/// Whether a manifest holds the files of a relative mount.
+#[must_use]
+pub fn is_shipped(state: &State, manifest: &Digest) -> bool {
+    state
+        .images
+        .repositories
+        .get(shipping::REPOSITORY)
+        .is_some_and(|repository| repository.manifests.contains(manifest))
 }
 
 pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected> {

@@ -40,7 +40,9 @@ impl<'a> Placing<'a, '_, '_> {
             Slot::Node(node) => Some(node),
         };
         let wanted = Wanted { key: self.key, service: &self.service.spec, task: &self.service.task_spec, instead_of };
-        let home = volumes::home(self.state, self.service, slot);
+        let home = volumes::home(self.state, self.service, slot)
+            .or_else(|| volumes::former_node(self.state, self.key, self.service, slot))
+            .or_else(|| self.board.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service)));
         let choice = match self.board.choose(wanted, only, avoid, home) {
             Err(_) if !avoid.is_empty() => self.board.choose(wanted, only, &[], home),
             choice => choice,
@@ -86,7 +88,15 @@ impl<'a> Placing<'a, '_, '_> {
             return Ok(Successor::AfterIt);
         }
         let mut refused = None;
-        if rollout::starts_first(self.service) {
+        let mut starts_first = rollout::starts_first(self.state, self.service, old);
+        if volumes::may_become_bound(self.state, self.service, old) {
+            // Only the last report of the old task says whether the slot may leave its node.
+            if self.choose(old.slot, avoid, Some(old))? != old.node {
+                return Ok(Successor::AfterIt);
+            }
+            starts_first &= self.choose(old.slot, avoid, None) == Ok(old.node);
+        }
+        if starts_first {
             match self.start(old.slot, avoid) {
                 Ok(start) => return Ok(Successor::Start(start)),
                 Err(reason) => refused = Some(reason),

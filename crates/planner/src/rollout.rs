@@ -104,8 +104,9 @@ fn policy(service: &Service) -> &UpdatePolicy {
 }
 
 /// Whether a new task of the service starts before the old one of its slot ends.
-pub(crate) fn starts_first(service: &Service) -> bool {
-    allows_two(service) && !volumes::has_one_writer(service)
+pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool {
+    // The new container takes over the anonymous volumes of the old one.
+    allows_two(service) && !volumes::has_one_writer(state, service) && old.status.anonymous_volumes.is_empty()
 }
 
 /// Whether `apply` accepts a second task in a slot. Controllers of earlier releases decide the same.
@@ -390,7 +391,7 @@ fn stand_without_good_one<'a>(
     let Some((_, incumbent)) = incumbent else { return Standing::Empty };
     needs.stops.extend(active.iter().filter(|task| task.id != incumbent.id).map(|task| task.id));
     let others = tasks.iter().filter(|task| task.id != incumbent.id && schedule::occupies_slot(state, task)).count();
-    let starts_first = starts_first(service);
+    let starts_first = starts_first(state, service, incumbent);
     if is_down(incumbent) {
         return match slot {
             Slot::Node(_) => Standing::Away,

@@ -10,6 +10,7 @@ use stack_model::{Availability, Digest, Node, NodeId, Phase, Readiness, ServiceK
 use crate::encryption;
 use crate::load::Load;
 use crate::state::State;
+use crate::volumes;
 
 /// Why one node cannot take a task.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -221,13 +222,17 @@ pub(crate) struct Board<'a> {
     taken_addresses: BTreeMap<&'a str, u32>,
     /// The nodes that run an image, by its digest: they need no registry for it.
     images: BTreeMap<&'a Digest, BTreeSet<NodeId>>,
+    /// A node with a task that has the volume of a writable relative mount, by its full name.
+    relative_volumes: BTreeMap<&'a str, NodeId>,
 }
 
 impl<'a> Board<'a> {
     pub(crate) fn new(state: &'a State) -> Self {
         let mut loads: BTreeMap<NodeId, Load> = state.nodes.keys().map(|id| (*id, Load::default())).collect();
         let mut images: BTreeMap<&Digest, BTreeSet<NodeId>> = BTreeMap::new();
+        let mut relative_volumes = BTreeMap::new();
         for task in state.tasks.values().filter(|task| task.holds_its_node()) {
+            relative_volumes.extend(volumes::relative(&task.spec).map(|name| (name, task.node)));
             loads.entry(task.node).or_default().add(&task.service, &task.spec);
             if task.status.phase >= Phase::Starting
                 && let Some(digest) = &task.spec.container.image.digest
@@ -235,11 +240,17 @@ impl<'a> Board<'a> {
                 images.entry(digest).or_default().insert(task.node);
             }
         }
-        Self { state, loads, taken_addresses: BTreeMap::new(), images }
+        Self { state, loads, taken_addresses: BTreeMap::new(), images, relative_volumes }
+    }
+
+    /// A node where a task would see the writes of another one to their relative mount.
+    pub(crate) fn sharing_node(&self, task: &TaskSpec) -> Option<NodeId> {
+        volumes::relative(task).find_map(|name| self.relative_volumes.get(name).copied())
     }
 
     pub(crate) fn place(&mut self, node: NodeId, service: &ServiceKey, spec: &'a TaskSpec) {
         self.loads.entry(node).or_default().add(service, spec);
+        self.relative_volumes.extend(volumes::relative(spec).map(|name| (name, node)));
         for name in spec.networks.keys() {
             let comes_anew = self.state.networks.get(name).is_some_and(|network| !network.hosts.contains_key(&node));
             *self.taken_addresses.entry(name).or_default() += 1 + u32::from(comes_anew);

@@ -1,8 +1,9 @@
 //! Pure. Rules for signed images: which images need a signature, and by which keys.
 
 use serde::{Deserialize, Serialize};
-use stack_model::Timestamp;
+use stack_model::{Reference, Timestamp, registry_name};
 
+use crate::images;
 use crate::state::State;
 
 /// Images that run only with a signature by this key.
@@ -11,25 +12,66 @@ use crate::state::State;
 pub struct TrustRule {
     /// The public key, PEM.
     pub key: String,
-    /// Patterns of full names (`docker.io/team/*`); `*` stands for any characters. Empty: all images.
+    /// Patterns of repositories, spelt as in a stack file (`team/*`); `*` stands for any characters. Empty: all images.
     pub images: Vec<String>,
     /// When it was made.
     pub created_at: Timestamp,
 }
 
-impl TrustRule {
-    /// Whether it is about an image: `name` is in full, without a tag.
-    #[must_use]
-    pub fn covers(&self, name: &str) -> bool {
-        self.images.is_empty() || self.images.iter().any(|pattern| matches(pattern, name))
-    }
-}
-
 /// The rules for an image, by their names. One of their keys must have signed it. Empty: it needs no signature.
 #[must_use]
 pub fn rules_for<'a>(state: &'a State, name: &str) -> Vec<(&'a str, &'a TrustRule)> {
-    let rules = state.images.trust.iter().filter(|(_, rule)| rule.covers(name));
+    let names = spellings(state, name);
+    let covers = |pattern: &String| {
+        spellings(state, pattern).iter().any(|pattern| names.iter().any(|name| matches(pattern, name)))
+    };
+    let rules = state.images.trust.iter().filter(|(_, rule)| rule.images.is_empty() || rule.images.iter().any(covers));
     rules.map(|(rule_name, rule)| (rule_name.as_str(), rule)).collect()
+}
+
+/// Refuses a pattern that matches no image, or only some tags: the same image could run by its digest.
+///
+/// # Errors
+/// The reason and the remedy.
+pub fn check_pattern(pattern: &str) -> Result<(), String> {
+    let repository = repository(pattern);
+    // `*` can stand for a part of a name, of a port, or for several components.
+    let is_possible = |filler: &&str| repository.replace('*', filler).parse::<Reference>().is_ok();
+    if !["a", "1", "/a", "1/a"].iter().any(is_possible) {
+        return Err(format!("`{pattern}` matches no image: write a repository as in a stack file, such as `team/*`"));
+    }
+    if !matches!(&pattern[repository.len()..], "" | ":*" | "@*") {
+        return Err(format!(
+            "`{pattern}` has a tag or digest, and a rule covers whole repositories: write `{repository}`"
+        ));
+    }
+    if !pattern.contains(['/', '*']) && repository.contains('.') {
+        return Err(format!(
+            "`{pattern}` looks like a registry: write `{pattern}/*`, or `library/{pattern}` for an image"
+        ));
+    }
+    Ok(())
+}
+
+/// Without a tag or digest.
+fn repository(name: &str) -> &str {
+    let name = name.split('@').next().unwrap_or(name);
+    let is_port = |rest: &str| rest.contains('/') || !name.contains('/') && rest.ends_with('*') && name.contains('.');
+    name.rsplit_once(':').filter(|(_, rest)| !is_port(rest)).map_or(name, |(repository, _)| repository)
+}
+
+/// A name or pattern as it is written, and in full. Stored rules are compared this way, too.
+fn spellings(state: &State, text: &str) -> [String; 2] {
+    let written = repository(text);
+    let own =
+        images::own_path(state, written).map(|path| images::with_registry(path).unwrap_or_else(|| path.to_owned()));
+    let name = own.as_deref().unwrap_or(written);
+    let (registry, path) = match name.split_once('/') {
+        Some((first, rest)) if first.contains(['.', ':']) || first == "localhost" => (registry_name(first), rest),
+        Some(_) | None => ("docker.io", name),
+    };
+    let is_official = registry == "docker.io" && !path.contains('/') && !path.starts_with('*');
+    [written.to_owned(), format!("{registry}/{}{path}", if is_official { "library/" } else { "" })]
 }
 
 /// Whether a text fits a pattern in which `*` stands for any characters.
@@ -49,6 +91,30 @@ fn matches(pattern: &str, text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_rule_covers_every_spelling_of_its_images() {
+        for (pattern, name, is_covered) in [
+            ("team/*", "docker.io/team/app", true),
+            ("team/*", "ghcr.io/team/app", false),
+            ("nginx", "docker.io/library/nginx", true),
+            ("docker.io/nginx", "docker.io/library/nginx", true),
+            ("docker.io/*", "docker.io/team/app", true),
+            ("index.docker.io/team/app:*", "docker.io/team/app", true),
+            ("r.example:5000/app", "r.example:5000/app", true),
+            ("r.example:5000*", "r.example:5000/app", true),
+            ("r.example:5000/app", "docker.io/library/app", false),
+        ] {
+            let mut state = State::default();
+            let rule = TrustRule { key: String::new(), images: vec![pattern.to_owned()], created_at: Timestamp(0) };
+            state.images.trust.insert("rule".to_owned(), rule);
+            assert_eq!(check_pattern(pattern), Ok(()));
+            assert_eq!(rules_for(&state, name).len(), usize::from(is_covered), "{pattern} {name}");
+        }
+        for pattern in ["", "team/app:1", "team/App", "https://ghcr.io/*", "ghcr.io", "team/", "a,b", "team/app?"] {
+            assert!(check_pattern(pattern).is_err(), "{pattern}");
+        }
+    }
 
     #[test]
     fn patterns_cover_names_as_a_whole() {

@@ -95,6 +95,32 @@ fn local_volumes(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item = Cow<'_, st
     spec.volumes.values().filter(|volume| is_local(volume)).filter_map(move |volume| volume.name_for(slot))
 }
 
+/// Whether a volume backs a relative mount, and no host has reported a write. Any host can fill it with the shipped files, so it
+/// binds no task.
+fn is_unwritten(homes: &OrdMap<String, VolumeHome>, spec: &TaskSpec, name: &str) -> bool {
+    let is_named = |key: &String| spec.volumes.get(key).is_some_and(|volume| volume.name.as_deref() == Some(name));
+    let mut mounts = spec.container.relative_mounts.iter();
+    mounts.any(|(key, mount)| !mount.is_for_data() && is_named(key)) && !homes.contains_key(name)
+}
+
+/// The full names of the volumes of a task's writable relative mounts.
+pub(crate) fn relative(spec: &TaskSpec) -> impl Iterator<Item = &str> {
+    let writable = spec.container.relative_mounts.iter().filter(|(_, mount)| mount.writable);
+    writable.filter_map(|(key, _)| spec.volumes.get(key)?.name.as_deref())
+}
+
+/// Whether the only task of a service can still turn a volume into data, for example at its shutdown.
+pub(crate) fn may_become_bound(state: &State, service: &Service, task: &Task) -> bool {
+    is_alone(service) && relative(&task.spec).any(|name| is_unwritten(&state.volumes, &task.spec, name))
+}
+
+/// The node of the last task of a slot that may have data which the state does not record.
+pub(crate) fn former_node(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
+    let last =
+        state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision)?;
+    (!last.status.anonymous_volumes.is_empty() || may_become_bound(state, service, last)).then_some(last.node)
+}
+
 /// The directories of the host that a task writes to. System directories have no data.
 fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     const SYSTEM: [&str; 7] = ["/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/run"];
@@ -115,27 +141,47 @@ pub fn is_host_path(name: &str) -> bool {
 
 /// A task runs for the first time: its volumes are on its node. `with_paths`: all controllers know paths of hosts.
 pub(crate) fn note(homes: &mut OrdMap<String, VolumeHome>, task: &Task, with_paths: bool) {
-    let Slot::Replica(replica) = task.slot else { return };
     let paths = host_paths(&task.spec).filter(|_| with_paths).map(Cow::from);
     for name in local_volumes(&task.spec, task.slot).chain(paths) {
-        let home = homes.entry(name.into_owned()).or_insert_with(|| VolumeHome::new(task.node));
-        home.last = task.node;
-        // A task uses the data of its node.
-        home.outdated.remove(&task.node);
-        home.replicas.insert(replica, task.node);
-        if replica == 1 {
-            home.services.insert(task.service.clone(), task.node);
+        if !is_unwritten(homes, &task.spec, &name) {
+            note_volume(homes, task, &name);
         }
     }
 }
 
-fn is_alone(service: &Service) -> bool {
+/// The host of a task reports the first write to volumes of relative mounts. `before`: those of its last report.
+pub(crate) fn note_written(homes: &mut OrdMap<String, VolumeHome>, task: &Task, before: &BTreeSet<String>) {
+    for name in task.status.written_volumes.difference(before).filter(|name| has(&task.spec, name, task.slot)) {
+        // A host that was cut off may report a write after another one took over. The data of the running task counts.
+        let is_superseded = homes.get(name).is_some_and(|home| !home.nodes().contains(&task.node)) && !task.is_active();
+        if !is_superseded {
+            note_volume(homes, task, name);
+        }
+    }
+}
+
+fn note_volume(homes: &mut OrdMap<String, VolumeHome>, task: &Task, name: &str) {
+    let Slot::Replica(replica) = task.slot else { return };
+    let home = homes.entry(name.to_owned()).or_insert_with(|| VolumeHome::new(task.node));
+    home.last = task.node;
+    // A task uses the data of its node.
+    home.outdated.remove(&task.node);
+    home.replicas.insert(replica, task.node);
+    if replica == 1 {
+        home.services.insert(task.service.clone(), task.node);
+    }
+}
+
+pub(crate) fn is_alone(service: &Service) -> bool {
     service.spec.mode.slots() == Some(1)
 }
 
 /// Whether only one task at a time may write to a volume of a service.
-pub(crate) fn has_one_writer(service: &Service) -> bool {
-    let volume = |name: &String| service.task_spec.volumes.get(name);
+pub(crate) fn has_one_writer(state: &State, service: &Service) -> bool {
+    let has_data = |volume: &&VolumeSpec| {
+        volume.name.as_ref().is_none_or(|name| !is_unwritten(&state.volumes, &service.task_spec, name))
+    };
+    let volume = |name: &String| service.task_spec.volumes.get(name).filter(has_data);
     service.task_spec.container.mounts.iter().filter(|mount| !mount.read_only).any(|mount| match &mount.source {
         MountSource::Volume { name: Some(name), .. } => volume(name)
             .is_some_and(|volume| (volume.per_replica || is_alone(service)) && is_local(volume) && !volume.start_empty),
@@ -183,6 +229,7 @@ pub fn needed<'a>(
                 let noted = home.services.get(key).filter(|_| !volume.per_replica);
                 noted.or_else(|| (volume.per_replica || home.services.is_empty()).then_some(&home.last)).copied()
             }
+            None if is_unwritten(&state.volumes, &service.task_spec, &name) => None,
             None => begins(state, key, slot, &name),
         };
         // With a node that was removed its data is given up.

@@ -58,6 +58,8 @@ pub struct Served {
     pub twin: Twin,
     /// What the tasks of this host use.
     pub usage: Usage,
+    /// The volumes of relative mounts.
+    pub relative: stack_agent::RelativeVolumes,
 }
 
 impl Daemon {
@@ -80,8 +82,9 @@ impl Daemon {
         router = router.merge(guard::protect(own, routes::HOST_LEAVE.caller, store.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();
-        let Served { loaded, builds, usage, .. } = served;
-        for (route, part) in stack_agent::http::host_routes(engine, networks, patient, loaded, builds, usage) {
+        let Served { loaded, builds, usage, relative, .. } = served;
+        for (route, part) in stack_agent::http::host_routes(engine, networks, patient, loaded, builds, usage, relative)
+        {
             let part = part.layer(axum::middleware::map_request(sharing::name_asker));
             router = router.merge(guard::protect(part, route.caller, store.clone()));
         }

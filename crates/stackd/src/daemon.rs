@@ -406,6 +406,7 @@ impl Daemon {
                 upstreams: registry_settings.upstreams.clone(),
             },
         )?;
+        let relative = stack_agent::RelativeVolumes::new(self.engine.clone());
         let served = Served {
             network: Switch::default(),
             registry: Arc::new(registry),
@@ -417,6 +418,7 @@ impl Daemon {
             images: images.clone(),
             twin: Twin::default(),
             usage,
+            relative: relative.clone(),
         };
         let listening = crate::registry::listen(
             images.clone(),
@@ -456,7 +458,7 @@ impl Daemon {
             }
         });
         let start = (life, twin, loaded);
-        self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, tunnels, start).await?;
+        self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, tunnels, relative, start).await?;
         let directory = self.configuration.state_directory.clone();
         self.tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.stop.clone()));
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Arc::clone(self).follow_role(credentials)));
@@ -472,6 +474,7 @@ impl Daemon {
         ledger: Ledger,
         networks: Networks,
         tunnels: Arc<Tunnels>,
+        relative: stack_agent::RelativeVolumes,
         (life, twin, loaded): (Life, Twin, Loaded),
     ) -> Result<(), Failure> {
         let node = identity.node;
@@ -504,8 +507,9 @@ impl Daemon {
             able.map(drop),
         )
         .map_err(|error| format!("the keys for encrypted networks: {error}"))?;
+        self.tasks.spawn(relative.clone().run(Arc::clone(&wake), self.stop.clone()));
         let host = Arc::new(EngineHost::new(
-            self.engine.clone(),
+            relative,
             tunnels,
             node,
             description.hostname.clone(),

@@ -31,6 +31,7 @@ pub fn describe(configuration: &Configuration) -> NodeDescription {
         engine_labels: configuration.labels.clone(),
         mtu: None,
         registry: configuration.registry_server.listen.map(|address| address.port()),
+        registry_names: crate::registry::certificate_names(&configuration.registry_server),
         encryption: None,
     }
 }

@@ -1,6 +1,7 @@
 //! The registry of this host: the cluster as its catalogue, and its certificate.
 
 use std::ops::Range;
+use std::path::PathBuf;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
@@ -15,7 +16,7 @@ use stack_agent::Loaded;
 use stack_agent::copies::{content, pin_name};
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_api::{ClientError, ErrorCode};
-use stack_controller::identity::{Credentials, Peer, authority};
+use stack_controller::identity::{Credentials, Peer, authority, server_names};
 use stack_engine::image::{ImageStore, Wanted};
 use stack_model::{Digest, ManifestSummary, NodeId};
 use stack_planner::images::{mirrored_name, names_of_path};
@@ -30,6 +31,9 @@ use crate::daemon::{Failure, chain};
 const RETRY: Duration = Duration::from_secs(2);
 /// The certificate is replaced this often; it is valid for longer.
 const RENEWED: Duration = Duration::from_secs(24 * 3600);
+
+/// The files of `registry_certificate` are read this often, to follow renewals.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The names and tags of the cluster, and the content of its hosts.
 pub struct ClusterCatalogue {
@@ -315,20 +319,15 @@ pub async fn listen(
     stop: CancellationToken,
 ) -> Result<impl Future<Output = ()> + Send + use<>, Failure> {
     let Some(address) = settings.listen else { return Ok(futures::future::ready(()).left_future()) };
-    let given = match &settings.certificate {
-        None => None,
-        Some((certificate, key)) => {
-            let read = |path: &std::path::Path| {
-                std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
-            };
-            Some(Arc::new(credentials.registry_config(&read(certificate)?, &read(key)?)?))
-        }
-    };
+    let files = settings.certificate.clone();
+    let pem = files.as_ref().map(read_pem).transpose()?;
+    let given =
+        pem.as_ref().map(|(certificate, key)| credentials.registry_config(certificate, key)).transpose()?.map(Arc::new);
     let listener = tokio::net::TcpListener::bind(address).await;
     let listener = listener.map_err(|error| format!("the registry cannot listen on {address}: {error}"))?;
     tracing::info!(%address, "the registry listens");
     Ok(async move {
-        let first = match given.clone() {
+        let first = match given {
             Some(config) => config,
             None => match stop.run_until_cancelled(certified(&credentials, &loaded)).await {
                 Some(config) => config,
@@ -348,12 +347,16 @@ pub async fn listen(
             }),
         };
         let renewal = async {
+            let mut last = Ok(pem.unwrap_or_default());
             loop {
-                tokio::time::sleep(RENEWED).await;
-                if given.is_none() {
-                    let next = certified(&credentials, &loaded).await;
-                    *current.write().unwrap_or_else(PoisonError::into_inner) = next;
-                }
+                let next = match &files {
+                    Some(files) => reloaded(&credentials, files, &mut last).await,
+                    None => {
+                        tokio::time::sleep(RENEWED).await;
+                        certified(&credentials, &loaded).await
+                    }
+                };
+                *current.write().unwrap_or_else(PoisonError::into_inner) = next;
             }
         };
         tokio::select! {
@@ -362,6 +365,40 @@ pub async fn listen(
         }
     }
     .right_future())
+}
+
+/// The names that clients use for the registry, if it has a certificate of the operator's.
+pub fn certificate_names(settings: &RegistryServer) -> Vec<String> {
+    let pem = settings.certificate.as_ref().and_then(|(certificate, _)| std::fs::read(certificate).ok());
+    pem.and_then(|pem| server_names(&pem)).unwrap_or_default()
+}
+
+/// A certificate and its key, or why they cannot be read.
+type Pem = Result<(String, String), String>;
+
+fn read_pem((certificate, key): &(PathBuf, PathBuf)) -> Pem {
+    let read = |path: &PathBuf| {
+        std::fs::read_to_string(path).map_err(|error| format!("cannot read {}: {error}", path.display()))
+    };
+    Ok((read(certificate)?, read(key)?))
+}
+
+/// Waits until the files have another valid pair. A renewal writes them one after the other.
+async fn reloaded(credentials: &Credentials, files: &(PathBuf, PathBuf), last: &mut Pem) -> Arc<rustls::ServerConfig> {
+    loop {
+        tokio::time::sleep(RELOAD_INTERVAL).await;
+        let pem = read_pem(files);
+        if pem == *last {
+            continue;
+        }
+        last.clone_from(&pem);
+        match pem.and_then(|(certificate, key)| {
+            credentials.registry_config(&certificate, &key).map_err(|error| chain(&error))
+        }) {
+            Ok(config) => return Arc::new(config),
+            Err(error) => tracing::warn!(error, "the new `registry_certificate` is unusable: the former one stays"),
+        }
+    }
 }
 
 /// Asks the cluster for a certificate until it gives one.

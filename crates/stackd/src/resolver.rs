@@ -4,7 +4,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use stack_controller::http::{ImageResolver, KeptContent, ResolveImageError};
 use stack_engine::Engine;
-use stack_engine::image::Reference;
+use stack_engine::image::{PullError, Reference};
 use stack_model::signature::Signature;
 use stack_model::{Digest, RegistryCredential};
 
@@ -25,12 +25,17 @@ impl ImageResolver for EngineResolver {
         let refuse = move |error: &(dyn std::error::Error + 'static)| ResolveImageError {
             reference: reference.to_owned(),
             reason: chain(error),
+            login_failed: false,
         };
         async move {
             let parsed: Reference = reference.parse().map_err(|error| refuse(&error))?;
             let credentials = credential.map(stack_agent::engine_host::credentials);
-            let digest =
-                self.0.images().resolve(&parsed, credentials.as_ref()).await.map_err(|error| refuse(&error))?;
+            let digest = self.0.images().resolve(&parsed, credentials.as_ref()).await.map_err(|error| {
+                let login_failed =
+                    matches!(error, PullError::Unauthorized { with_credentials: true, .. } | PullError::Helper { .. })
+                        || matches!(error, PullError::Denied { .. }) && credential.is_some();
+                ResolveImageError { login_failed, ..refuse(&error) }
+            })?;
             digest.as_str().parse().map_err(|error| refuse(&error))
         }
         .boxed()

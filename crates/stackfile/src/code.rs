@@ -136,7 +136,7 @@ codes! {
     /// Something that has no meaning in a cluster.
     Refused = "E0602", Error, "The key is part of the Compose Specification, but has no meaning on a group of hosts, or cannot be done there safely. It is refused and not ignored. The hint says what to do instead.";
     /// A path of the host that is relative.
-    RelativeBind = "E0603", Error, "A service mounts something beside the stack file that cannot come along. It is on the computer that deploys; the container runs on some host of the cluster.\n\nA file of up to 500 KiB comes along as a config, and so does a directory of up to 100 such files and 1 MiB. A directory that is missing or empty becomes a named volume. For more, use a named volume, build the files into the image, or give an absolute path that is on every host that may run the service.";
+    RelativeBind = "E0603", Error, "A service mounts a path of the computer that deploys, and it cannot be shipped to the hosts: it is unreadable, a socket or a device, below `~user`, or missing with `create_host_path: false`.\n\nFiles and directories below `./`, `../` and `~/` are shipped. An absolute path is one of the host that runs the task.";
 
     /// A version that Docker's deployer does not know; only with `--docker-stack`.
     DockerStackVersion = "E0604", Error, "The file is to be one that `docker stack deploy` takes, too (`stack check --docker-stack`), and that takes only files of version 3 to 3.13, or without a version. Here, and for Docker Compose, the key means nothing.";
@@ -160,9 +160,27 @@ codes! {
     /// An option of a short volume that nobody knows.
     UnknownOption = "E0908", Warning, "A short volume has an option after its second colon that is not known. It does nothing, as for Docker Compose.\n\nKnown are `ro`, `rw`, `nocopy`, `z`, `Z`, `cached`, `delegated`, `consistent` and propagations such as `rslave`.";
     /// A volume that a task may leave behind.
-    DataOnOneHost = "E0909", Warning, "A named volume is a directory of one host. The only task of a service runs on the host that has its data, and waits while that host is down. One of several replicas starts on another host, with an empty volume.\n\nKeep the service on hosts that you choose (`deploy.placement.constraints`), or mount storage that all hosts reach with the volume's `driver_opts`. For a cache, `x-stack-when-lost: start-empty` lets the task start elsewhere.";
+    DataOnOneHost = "E0909", Warning, "A named volume is a directory of one host. Replicas on different hosts do not see the data of each other, and a replica that starts on another host finds an empty volume.\n\n`x-stack-per-replica: true` gives each replica a volume that it always returns to. The `driver_opts` of a volume mount storage that all hosts reach. `deploy.placement.constraints` keep all replicas on one host. For a cache, write `x-stack-when-lost: start-empty`.";
     /// `start-first` where two tasks never fit.
     NeverStartsFirst = "E0910", Warning, "The new task of an update should start before the old one ends, and no host ever takes both: they would share a port of the host or a volume with one writer, or break `max_replicas_per_node`.\n\nThe update still runs. The image of the new task is fetched first, then the old task is stopped and the new one started.";
+}
+
+impl Code {
+    /// Whether it is about a correct file, and needs no action.
+    #[must_use]
+    pub const fn is_note(self) -> bool {
+        matches!(self, Self::Noted | Self::FloatingTag | Self::ObsoleteVersion)
+    }
+
+    /// The heading in texts for people. JSON and SARIF have the [`Severity`] alone.
+    pub(crate) const fn heading(self, severity: Severity) -> &'static str {
+        match severity {
+            Severity::Error => "error",
+            Severity::Warning if self.is_note() => "note",
+            Severity::Warning if matches!(self, Self::DataOnOneHost) => "DATA WARNING",
+            Severity::Warning => "warning",
+        }
+    }
 }
 
 impl fmt::Display for Code {
@@ -185,7 +203,7 @@ pub fn codes_page() -> String {
          A code keeps its number and its meaning.\n",
     );
     for code in Code::ALL {
-        page.push_str(&format!("\n## {code} ({})\n\n{}\n", code.severity(), code.explanation()));
+        page.push_str(&format!("\n## {code} ({})\n\n{}\n", code.heading(code.severity()), code.explanation()));
     }
     page
 }

@@ -261,7 +261,12 @@ fn canonical_into(
         normalize::normalize(root, name.as_str(), variables);
     }
     if options.resolve_paths {
-        resolve::relative_paths(root, &|path| paths::join(source.directory, path));
+        resolve::relative_paths(root, &|path| match (path.strip_prefix('~'), variables.get("HOME")) {
+            (Some(rest), Some(home)) if rest.is_empty() || rest.starts_with('/') => {
+                paths::clean(&format!("{home}{rest}"))
+            }
+            _ => paths::join(source.directory, path),
+        });
     }
     if options.check_consistency {
         consistency::check(root, &project.disabled, journal);

@@ -59,8 +59,17 @@ impl DotenvError {
 pub struct Dotenv {
     /// In the order of the file. A name alone has the value that it has outside, and is not here if it has none.
     pub values: IndexMap<String, String>,
-    /// Names that begin with a digit, and the lines that set them: nobody can refer to these, so they are left out.
+    /// Names that begin with a digit, and the lines that set them: no value can refer to these, so `values` lacks them.
     pub left_out: Vec<(u32, String)>,
+    /// The values of `left_out`.
+    pub numbered: IndexMap<String, String>,
+}
+
+impl Dotenv {
+    /// All variables. Containers also get those whose names begin with a digit, such as `2FA_ISSUER`.
+    pub fn into_variables(self) -> impl Iterator<Item = (String, String)> {
+        self.values.into_iter().chain(self.numbered)
+    }
 }
 
 /// Reads an environment file. In the references of its values, the variables of `outside` are stronger than its own,
@@ -159,6 +168,7 @@ impl Reader<'_> {
         }
         let value = self.value(&name, line)?;
         if name.starts_with(|character: char| character.is_ascii_digit()) {
+            self.result.numbered.insert(name.clone(), value);
             self.result.left_out.push((line, name));
         } else {
             self.result.values.insert(name, value);

@@ -93,17 +93,7 @@ impl Reading<'_> {
             };
             match read {
                 Ok(read) => {
-                    for (line, name) in read.left_out {
-                        journal.push(
-                            Problem::new(
-                                Code::Noted,
-                                file.place,
-                                &path,
-                                format!("line {line} of this file sets `{name}`, which is left out: names cannot begin with a digit"),
-                            ),
-                        );
-                    }
-                    for (name, value) in read.values {
+                    for (name, value) in read.into_variables() {
                         let mut node = file.part(value);
                         node.interpolated = true;
                         node.written = None;
@@ -126,7 +116,7 @@ impl Reading<'_> {
                 Ok(text) => {
                     match dotenv::parse(&text, &|name| self.environment.get(name).map(str::to_owned), &|_| None) {
                         Ok(read) => {
-                            for (name, value) in read.values {
+                            for (name, value) in read.into_variables() {
                                 values.insert(name, file.part(value));
                             }
                         }

@@ -42,6 +42,7 @@ pub use docker_stack::docker_stack;
 pub use lower::LOG_DRIVERS;
 pub use lower::build::{Build, Dockerfile, NamedSource};
 pub use reference::{ReferenceEntry, Treatment, json_schema, reference, reference_page};
+pub use relative::MountedPath;
 pub use render::{render, render_all, sarif};
 pub use source::{Environment, FileError, Files, Found, FoundFile, NoFiles, Source, SourceFile};
 pub use template::TemplateError;
@@ -65,6 +66,8 @@ pub struct Parsed {
     pub contents: FileContents,
     /// The images that are built. One that needs another comes after it.
     pub builds: Vec<Build>,
+    /// The paths of relative mounts. The caller ships their files before a deploy.
+    pub mounted_paths: Vec<MountedPath>,
     /// What its author should know.
     pub warnings: Vec<Diagnostic>,
 }
@@ -97,7 +100,7 @@ fn parse_into(source: Source<'_>, environment: &Environment, journal: &mut Journ
         journal.push(Problem::new(Code::NoServices, place, &Path::Root, "there is no service to deploy").hint(hint));
     }
     environment::read_files(root, source.directory, source.reader, environment, journal);
-    relative::bring_along(root, source.directory, source.reader, journal);
+    let mounted_paths = relative::replace(root, source.directory, source.reader, journal);
     consistency::check(root, &project.disabled, journal);
     schema::check::check_support(root, journal);
     let unnamed = project.name.as_ref().map(|name| lower::build::name_images(root, name)).unwrap_or_default();
@@ -110,8 +113,8 @@ fn parse_into(source: Source<'_>, environment: &Environment, journal: &mut Journ
     };
     let named_by_directory = name::is_of_directory(source, environment, root);
     let builds = lower::build::builds(root, &unnamed, &context, journal);
-    let (spec, contents) = lower::lower(root, project.name, &context, journal)?;
-    Some(Parsed { spec, named_by_directory, contents, builds, warnings: Vec::new() })
+    let (spec, contents) = lower::lower(root, project.name, &mounted_paths, &context, journal)?;
+    Some(Parsed { spec, named_by_directory, contents, builds, mounted_paths, warnings: Vec::new() })
 }
 
 /// What the files say together.

@@ -443,7 +443,7 @@ impl Loader<'_> {
             match self.read_file(file) {
                 Ok(text) => {
                     match dotenv::parse(&text, &|name| variables.get(name), &|name| weaker.get(name).cloned()) {
-                        Ok(read) => weaker.extend(read.values),
+                        Ok(read) => weaker.extend(read.into_variables()),
                         Err(error) => report_environment_file(self.journal, file, &text, &error),
                     }
                 }

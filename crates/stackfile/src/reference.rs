@@ -89,7 +89,7 @@ pub fn reference_page() -> String {
     );
     for (treatment, word, meaning) in [
         (Treatment::Applied, "applied", "works as specified"),
-        (Treatment::Noted, "noted", "accepted with a warning, because part of it has no effect here"),
+        (Treatment::Noted, "noted", "accepted with a note, because part of it has no effect here"),
         (Treatment::Refused, "refused", "an error (`E0602`) with the reason and an alternative"),
     ] {
         let _ = writeln!(page, "- **{word}** ({}): {meaning}", count(treatment));

@@ -1,201 +1,203 @@
-//! Pure. Relative mounts. Hosts do not have the files beside the stack file: small files become configs, data directories become
-//! named volumes.
+//! Pure. Relative mounts: paths of the client, which no host has. Each becomes a named volume that the client ships its files into.
+//! A small file that no service can write becomes a config.
+//!
+//! The name of a volume depends on the stack file alone, never on the client's disk.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 
-use stack_model::Content;
+use indexmap::IndexMap;
+use stack_model::shipping::{RelativeMount, Shipment};
+use stack_model::spec::MountSource;
+use stack_model::{Content, StackSpec};
 
 use crate::code::Code;
-use crate::diagnostic::{Journal, Path, Problem};
+use crate::diagnostic::{Journal, Path, Place, Problem};
 use crate::paths;
 use crate::schema::check::as_boolean;
 use crate::source::{Files, Found, FoundFile};
 use crate::tree::{Mapping, Node, insert};
 
-/// All files of one mount together have at most so many bytes, and are at most so many.
-const MOST_BYTES: u64 = 1 << 20;
-const MOST_FILES: usize = 100;
+/// A path of the client that a volume backs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct MountedPath {
+    /// The key of the volume in the stack.
+    pub volume: String,
+    /// Normalised: `./data`.
+    pub source: String,
+    /// On the client. It may begin with `~`.
+    pub path: String,
+    /// The client has a file or directory there.
+    pub exists: bool,
+    /// A service mounts it without `:ro`.
+    pub writable: bool,
+}
 
-/// Replaces the relative mounts of all services, as far as what they name can come along.
-pub(crate) fn bring_along(root: &mut Node, directory: &str, reader: &dyn Files, journal: &mut Journal) {
-    let mut made = Made { keys: BTreeMap::new(), configs: Mapping::new(), volumes: Mapping::new() };
-    for section in ["configs", "volumes"] {
-        for key in root.get(section).and_then(Node::as_mapping).into_iter().flat_map(indexmap::IndexMap::keys) {
-            made.keys.insert(key.clone(), String::new());
-        }
+/// All mounts of one path.
+struct Usage {
+    mounted: MountedPath,
+    found: Found,
+    /// Of the first mount.
+    place: Place,
+}
+
+impl Usage {
+    fn as_config(&self) -> Option<&FoundFile> {
+        let Found::File(file) = &self.found else { return None };
+        let is_small = usize::try_from(file.bytes).is_ok_and(|bytes| bytes <= Content::LARGEST);
+        (is_small && !self.mounted.writable).then_some(file)
     }
-    let services = root.as_mapping_mut().and_then(|top| top.get_mut("services"));
-    let path = Path::Key(&Path::Root, "services");
-    for (name, entry) in services.and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
+
+    const fn is_supported(&self) -> bool {
+        !matches!(self.found, Found::TooMuch | Found::Unknown)
+    }
+}
+
+/// Replaces the relative mounts of all services. Unsupported ones stay, and `lower` refuses them.
+pub(crate) fn replace(root: &mut Node, directory: &str, reader: &dyn Files, journal: &mut Journal) -> Vec<MountedPath> {
+    let mut usages = usages(root, directory, reader);
+    usages.retain(|_, usage| usage.is_supported());
+    note_nested(&usages, journal);
+    let Some(top) = root.as_mapping_mut() else { return Vec::new() };
+    for (_, entry) in top.get_mut("services").and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
         if let Some(service) = entry.node.as_mapping_mut() {
-            of_service(service, directory, reader, &mut made, &path.key(name), journal);
+            replace_in_service(service, directory, &usages);
         }
     }
-    let Some(top) = root.as_mapping_mut() else { return };
-    for (section, more) in [("configs", made.configs), ("volumes", made.volumes)] {
-        let Some(place) = more.values().next().map(|entry| entry.key_place) else { continue };
+    for usage in usages.values() {
+        let (section, definition) = match usage.as_config() {
+            Some(_) => ("configs", mapping(&[("file", &usage.mounted.path)], usage.place)),
+            None => ("volumes", Mapping::new()),
+        };
         if top.get(section).is_none_or(|entry| entry.node.is_null()) {
-            insert(top, section, Node::mapping(Mapping::new(), place));
+            insert(top, section, Node::mapping(Mapping::new(), usage.place));
         }
-        if let Some(present) = top.get_mut(section).and_then(|entry| entry.node.as_mapping_mut()) {
-            present.extend(more);
+        if let Some(section) = top.get_mut(section).and_then(|entry| entry.node.as_mapping_mut()) {
+            insert(section, &usage.mounted.volume, Node::mapping(definition, usage.place));
+        }
+    }
+    usages.into_values().filter(|usage| usage.as_config().is_none()).map(|usage| usage.mounted).collect()
+}
+
+/// Marks the volumes of these paths in the services that mount them.
+pub(crate) fn mark(spec: &mut StackSpec, paths: &[MountedPath]) {
+    for container in spec.services.values_mut().map(|service| &mut service.container) {
+        for mount in &container.mounts {
+            let MountSource::Volume { name: Some(key), .. } = &mount.source else { continue };
+            let Some(path) = paths.iter().find(|path| path.volume == *key) else { continue };
+            let files = if path.exists { Shipment::Pending } else { Shipment::Missing };
+            let relative = RelativeMount { source: path.source.clone(), writable: path.writable, files };
+            container.relative_mounts.insert(key.clone(), relative);
         }
     }
 }
 
-/// What is added at the top level.
-struct Made {
-    /// The keys that are taken, with the path that each was made for.
-    keys: BTreeMap<String, String>,
-    configs: Mapping,
-    volumes: Mapping,
+/// By the path on the client, in the order of the file.
+fn usages(root: &Node, directory: &str, reader: &dyn Files) -> IndexMap<String, Usage> {
+    let section = |name: &str| root.get(name).and_then(Node::as_mapping).into_iter().flatten();
+    let mut keys: BTreeSet<String> = section("configs").chain(section("volumes")).map(|(key, _)| key.clone()).collect();
+    let mut usages = IndexMap::new();
+    for item in section("services").filter_map(|(_, entry)| entry.node.get("volumes")?.as_sequence()).flatten() {
+        let Some((written, _target)) = relative_bind(item) else { continue };
+        let path = client_path(directory, written);
+        let usage = usages.entry(path.clone()).or_insert_with(|| {
+            let (found, volume) = (reader.look(&path), new_key(written, &mut keys));
+            let exists = found != Found::Nothing;
+            let mounted = MountedPath { volume, source: normalised(written), path, exists, writable: false };
+            Usage { mounted, found, place: item.place }
+        });
+        usage.mounted.writable |= item.get("read_only").and_then(as_boolean) != Some(true);
+    }
+    usages
 }
 
-impl Made {
-    /// A key for a path: the same one wherever the path is mounted.
-    fn key(&mut self, path: &str, written: &str) -> String {
-        let plain: String = written
-            .chars()
-            .map(|letter| if letter.is_ascii_alphanumeric() || "._-".contains(letter) { letter } else { '-' })
-            .collect();
-        let plain = plain.trim_matches(['.', '-', '_']);
-        let plain = if plain.is_empty() { "directory" } else { plain };
-        let mut key = plain.to_owned();
-        let mut number = 2;
-        while self.keys.get(&key).is_some_and(|known| known != path) {
-            key = format!("{plain}-{number}");
-            number += 1;
-        }
-        self.keys.insert(key.clone(), path.to_owned());
-        key
+fn normalised(written: &str) -> String {
+    if let Some(rest) = written.strip_prefix('~') {
+        let rest = paths::clean(rest.trim_start_matches('/'));
+        return if rest == "." { "~/".to_owned() } else { format!("~/{rest}") };
+    }
+    let clean = paths::clean(written);
+    if matches!(clean.split('/').next(), Some("." | "..")) { clean } else { format!("./{clean}") }
+}
+
+fn client_path(directory: &str, written: &str) -> String {
+    paths::join(directory, &normalised(written))
+}
+
+/// Existing volumes have these names, so the rule must not change.
+fn new_key(written: &str, taken: &mut BTreeSet<String>) -> String {
+    let written = written.strip_prefix('~').map_or_else(|| written.to_owned(), |rest| format!("home{rest}"));
+    let plain = written.replace(|letter: char| !letter.is_ascii_alphanumeric() && !"._-".contains(letter), "-");
+    let plain = Some(plain.trim_matches(['.', '-', '_'])).filter(|plain| !plain.is_empty()).unwrap_or("directory");
+    let mut key = plain.to_owned();
+    let mut number = 2;
+    while !taken.insert(key.clone()) {
+        key = format!("{plain}-{number}");
+        number += 1;
+    }
+    key
+}
+
+/// Compose shows the writes below one path in the other one, too.
+fn note_nested(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
+    for inner in usages.values().filter(|usage| !matches!(usage.found, Found::File(_))) {
+        let above = std::path::Path::new(&inner.mounted.path).ancestors().skip(1);
+        let mut outer = above.filter_map(|path| usages.get(path.to_str()?));
+        let Some(outer) = outer.find(|outer| outer.mounted.writable || inner.mounted.writable) else { continue };
+        let (one, other) = (&inner.mounted.source, &outer.mounted.source);
+        let message = format!("`{one}` and `{other}` are separate volumes: writes to one do not appear in the other");
+        let problem = Problem::new(Code::Noted, inner.place, &Path::Root.key("services"), message);
+        journal.push(problem.hint("to share written files, mount the same path in each service"));
     }
 }
 
-fn of_service(
-    service: &mut Mapping,
-    directory: &str,
-    reader: &dyn Files,
-    made: &mut Made,
-    path: &Path<'_>,
-    journal: &mut Journal,
-) {
-    let Some(items) = service.get("volumes").and_then(|entry| entry.node.as_sequence()).map(<[Node]>::to_vec) else {
-        return;
-    };
-    let mut configs = Vec::new();
-    let mut kept = Vec::with_capacity(items.len());
-    let list = path.key("volumes");
-    for (index, item) in items.into_iter().enumerate() {
-        let Some((source, target)) = relative_bind(&item) else {
-            kept.push(item);
+fn replace_in_service(service: &mut Mapping, directory: &str, usages: &IndexMap<String, Usage>) {
+    let Some(list) = service.get_mut("volumes").map(|entry| &mut entry.node) else { return };
+    let Some(items) = list.as_sequence() else { return };
+    let (mut mounts, mut configs) = (Vec::new(), Vec::new());
+    for item in items {
+        let bind = relative_bind(item);
+        let usage = bind.and_then(|(written, target)| Some((usages.get(&client_path(directory, written))?, target)));
+        let Some((usage, target)) = usage.filter(|(usage, _)| usage.mounted.exists || may_be_created(item)) else {
+            mounts.push(item.clone());
             continue;
         };
-        let absolute = paths::join(directory, &source);
-        let mut note = |text: &str| {
-            let shown = item.get("source").map(Node::quoted).unwrap_or_default();
-            let problem = Problem::new(Code::Noted, item.place, &list.index(index), format!("{shown} {text}"));
-            journal.push(problem);
-        };
-        match reader.look(&absolute) {
-            Found::Nothing if may_be_made(&item) => {
-                note("is on no host: a named volume takes its place");
-                let key = made.key(&absolute, &source);
-                kept.push(volume(&item, &key, &target));
-                insert(&mut made.volumes, &key, Node::mapping(Mapping::new(), item.place));
+        let mut fields = mapping(&[("source", &usage.mounted.volume), ("target", target)], item.place);
+        if let Some(file) = usage.as_config() {
+            insert(&mut fields, "mode", Node::text(if file.is_executable { "0555" } else { "0444" }, item.place));
+            configs.push(Node::mapping(fields, item.place));
+        } else {
+            insert(&mut fields, "type", Node::text("volume", item.place));
+            if let Some(read_only) = item.get("read_only") {
+                insert(&mut fields, "read_only", read_only.clone());
             }
-            Found::File(file) if u64::try_from(Content::LARGEST).is_ok_and(|most| file.bytes <= most) => {
-                note("comes along as a config, which the container can only read");
-                let key = made.key(&absolute, &source);
-                configs.push(config(&item, &key, &target, &file));
-                insert(&mut made.configs, &key, file_of(&item, &absolute));
-            }
-            Found::Directory(files) if are_small(&files) => {
-                note("is sent as configs; files that the container adds are lost with it");
-                kept.push(scratch(&item, &target));
-                for file in files {
-                    let within = format!("{absolute}/{}", file.path);
-                    let key = made.key(&within, &format!("{source}/{}", file.path));
-                    configs.push(config(
-                        &item,
-                        &key,
-                        &format!("{}/{}", target.trim_end_matches('/'), file.path),
-                        &file,
-                    ));
-                    insert(&mut made.configs, &key, file_of(&item, &within));
-                }
-            }
-            // The reason is told where mounts are read.
-            Found::Nothing | Found::File(_) | Found::Directory(_) | Found::TooMuch | Found::Unknown => kept.push(item),
+            mounts.push(Node::mapping(fields, item.place));
         }
     }
-    if let Some(entry) = service.get_mut("volumes") {
-        entry.node = Node::sequence(kept, entry.node.place);
-    }
-    let Some(place) = configs.first().map(|config: &Node| config.place) else { return };
-    if service.get("configs").is_none_or(|entry| entry.node.is_null()) {
-        insert(service, "configs", Node::sequence(Vec::new(), place));
-    }
-    if let Some(entry) = service.get_mut("configs") {
-        let mut all = entry.node.as_sequence().unwrap_or_default().to_vec();
-        all.extend(configs);
-        entry.node = Node::sequence(all, place);
+    *list = Node::sequence(mounts, list.place);
+    let Some(place) = configs.first().map(|config| config.place) else { return };
+    match service.get_mut("configs").map(|entry| &mut entry.node) {
+        Some(list) => *list = Node::sequence([list.as_sequence().unwrap_or_default(), &configs].concat(), list.place),
+        None => insert(service, "configs", Node::sequence(configs, place)),
     }
 }
 
-/// The source and target of a mount that names something beside the stack file.
-fn relative_bind(item: &Node) -> Option<(String, String)> {
-    let text = |key: &str| item.get(key).and_then(Node::as_text).map(str::to_owned);
-    let source = text("source").filter(|source| !source.is_empty() && !source.starts_with(['/', '~', '\\']))?;
-    (text("type")? == "bind").then_some((source, text("target")?))
+/// The source and target of a mount of a path of the client. `~user` and Windows paths are not supported.
+fn relative_bind(item: &Node) -> Option<(&str, &str)> {
+    let text = |key: &str| item.get(key).and_then(Node::as_text);
+    let source = text("source").filter(|source| !source.is_empty())?;
+    let is_relative = source == "~" || source.starts_with("~/") || !source.starts_with(['/', '~', '\\']);
+    (is_relative && text("type")? == "bind").then_some((source, text("target")?))
 }
 
-/// Docker makes a missing directory, unless it is told not to.
-fn may_be_made(item: &Node) -> bool {
+/// Docker creates a missing directory, unless `create_host_path` is false.
+fn may_be_created(item: &Node) -> bool {
     item.get("bind").and_then(|bind| bind.get("create_host_path")).and_then(as_boolean) != Some(false)
 }
 
-fn are_small(files: &[FoundFile]) -> bool {
-    let most = u64::try_from(Content::LARGEST).unwrap_or(u64::MAX);
-    let all = files.iter().map(|file| file.bytes).fold(0, u64::saturating_add);
-    files.len() <= MOST_FILES && all <= MOST_BYTES && files.iter().all(|file| file.bytes <= most)
-}
-
-fn mount(item: &Node, kind: &str, target: &str) -> Mapping {
-    let mut mount = Mapping::new();
-    insert(&mut mount, "type", Node::text(kind, item.place));
-    insert(&mut mount, "target", Node::text(target, item.place));
-    mount
-}
-
-fn volume(item: &Node, key: &str, target: &str) -> Node {
-    let mut mount = mount(item, "volume", target);
-    insert(&mut mount, "source", Node::text(key, item.place));
-    if let Some(read_only) = item.get("read_only") {
-        insert(&mut mount, "read_only", read_only.clone());
+fn mapping(fields: &[(&str, &str)], place: Place) -> Mapping {
+    let mut mapping = Mapping::new();
+    for (key, value) in fields {
+        insert(&mut mapping, key, Node::text(*value, place));
     }
-    Node::mapping(mount, item.place)
-}
-
-/// An empty directory in memory that hides what the image has there, as the mount would.
-fn scratch(item: &Node, target: &str) -> Node {
-    let mut mount = mount(item, "tmpfs", target);
-    let mut options = Mapping::new();
-    insert(&mut options, "mode", Node::text("0755", item.place));
-    insert(&mut mount, "tmpfs", Node::mapping(options, item.place));
-    Node::mapping(mount, item.place)
-}
-
-fn config(item: &Node, key: &str, target: &str, file: &FoundFile) -> Node {
-    let mut config = Mapping::new();
-    insert(&mut config, "source", Node::text(key, item.place));
-    insert(&mut config, "target", Node::text(target, item.place));
-    let mode = if file.is_executable { "0555" } else { "0444" };
-    insert(&mut config, "mode", Node::text(mode, item.place));
-    Node::mapping(config, item.place)
-}
-
-fn file_of(item: &Node, path: &str) -> Node {
-    let mut file = Mapping::new();
-    insert(&mut file, "file", Node::text(path, item.place));
-    Node::mapping(file, item.place)
+    mapping
 }

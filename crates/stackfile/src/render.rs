@@ -20,7 +20,12 @@ use crate::diagnostic::{Diagnostic, Severity};
 /// ```
 #[must_use]
 pub fn render(diagnostic: &Diagnostic) -> String {
-    let mut text = format!("{}[{}]: {}\n", diagnostic.severity, diagnostic.code, printable(&diagnostic.message));
+    let mut text = format!(
+        "{}[{}]: {}\n",
+        diagnostic.code.heading(diagnostic.severity),
+        diagnostic.code,
+        printable(&diagnostic.message)
+    );
     let mut margin = 2;
     if let Some(location) = &diagnostic.location {
         let number = location.line.to_string();
@@ -56,15 +61,12 @@ pub fn render_all(diagnostics: &[Diagnostic]) -> String {
         text.push('\n');
     }
     let errors = diagnostics.iter().filter(|diagnostic| diagnostic.severity == Severity::Error).count();
-    let warnings = diagnostics.len() - errors;
-    let count = |number: usize, noun: &str| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
-    match (errors, warnings) {
-        (0, 0) => {}
-        (errors, 0) => text.push_str(&format!("{}\n", count(errors, "error"))),
-        (0, warnings) => text.push_str(&format!("{}\n", count(warnings, "warning"))),
-        (errors, warnings) => {
-            text.push_str(&format!("{}, {}\n", count(errors, "error"), count(warnings, "warning")));
-        }
+    let notes = diagnostics.iter().filter(|diagnostic| diagnostic.code.is_note()).count();
+    let counts = [(errors, "error"), (diagnostics.len().saturating_sub(errors + notes), "warning"), (notes, "note")];
+    let count = |(number, noun): (usize, &str)| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
+    let counts: Vec<String> = counts.into_iter().filter(|(number, _)| *number > 0).map(count).collect();
+    if !counts.is_empty() {
+        let _ = writeln!(text, "{}", counts.join(", "));
     }
     text
 }

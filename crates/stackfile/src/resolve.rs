@@ -129,5 +129,5 @@ fn context(node: &mut Node, change: &dyn Fn(&str) -> String) {
 
 fn is_relative(path: &str) -> bool {
     let drive = path.len() >= 2 && path.as_bytes()[1] == b':' && volume::is_path(path);
-    !(path.is_empty() || path.starts_with(['/', '~', '\\']) || drive)
+    !(path.is_empty() || path.starts_with(['/', '\\']) || drive)
 }

@@ -43,13 +43,13 @@ pub trait Files {
 pub enum Found {
     /// This reader does not tell, or cannot.
     Unknown,
-    /// Nothing, or an empty directory.
+    /// The path does not exist.
     Nothing,
     /// One file.
     File(FoundFile),
-    /// A directory with these files, at any depth.
+    /// A directory. The list may be empty: the content of a directory never changes the specification.
     Directory(Vec<FoundFile>),
-    /// More than could come along, or something that is no file.
+    /// Something that cannot be shipped, such as a socket or device.
     TooMuch,
 }
 

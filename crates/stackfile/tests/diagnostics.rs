@@ -313,7 +313,7 @@ secrets: {s: {external: true}, t: {environment: S}}
         "backups_by_a_schedule",
         "services: {a: {image: 'a:1', volumes: ['v:/v']}}\nvolumes:\n  v: {x-stack-backup: {schedule: daily, to: 's3://b', keep: 0}}\n  w: {x-stack-backup: {schedule: 0 3 * * *, to: backups}}\n  x: {x-stack-backup: {schedule: '@daily', to: 's3://b/x', credentials: none}}\n  y: {x-stack-backup: {to: 's3://'}}\n",
     ),
-    ("options_of_a_named_volume", "services: {a: {image: 'a:1', volumes: ['v:/v:z']}}\nvolumes: {v: }\n"),
+    ("options_of_a_named_volume", "services: {a: {image: 'a:1', volumes: ['v:/v:z'], deploy: {replicas: 2}}}\nvolumes: {v: }\n"),
     (
         "notes",
         "version: '3.8'\nservices: {a: {image: 'a:latest', container_name: x, depends_on: {b: {condition: service_healthy}}, attach: false, develop: {watch: [{path: ., action: rebuild}]}}, b: {image: b}}\nnetworks: {n: {attachable: true}}\n",

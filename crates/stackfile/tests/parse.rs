@@ -426,39 +426,77 @@ impl Files for Beside {
             "/srv/shop/site.conf" => Found::File(file("", 9)),
             "/srv/shop/init" => Found::Directory(vec![file("a.sql", 5), file("more/run.sh", 7)]),
             "/srv/shop/dump.sql" => Found::File(file("", 1 << 30)),
+            "/srv/shop/socket" => Found::TooMuch,
             _ => Found::Nothing,
         }
     }
 }
 
+fn parse_beside(text: &str, directory: &str) -> Result<stack_stackfile::Parsed, String> {
+    let files = [SourceFile { name: "app.yml", text }];
+    let source = Source { files: &files, directory, name: None, profiles: &[], reader: &Beside };
+    parse(source, &Environment::default()).map_err(|wrong| render_all(&wrong))
+}
+
 #[test]
-fn what_lies_beside_a_stack_file_comes_along_or_becomes_a_volume() {
-    let text = "services:\n  web:\n    image: web:1\n    volumes: ['./site.conf:/etc/site.conf:ro', './data:/data', './init:/init.d']\n  \
-                db:\n    image: db:1\n    volumes: ['./data:/rows']\nvolumes: {data: }\n";
-    let files = [SourceFile { name: "app.yml", text }];
-    let source = Source { files: &files, directory: "/srv/shop", name: None, profiles: &[], reader: &Beside };
-    let parsed = parse(source, &Environment::default()).unwrap_or_else(|wrong| panic!("{}", render_all(&wrong)));
-    let web = &parsed.spec.services[&"web".parse().expect("a name")].container;
-    let configs: Vec<(&str, &str, u32)> =
-        web.configs.iter().map(|config| (config.source.as_str(), config.target.as_str(), config.mode)).collect();
-    assert_eq!(
-        configs,
-        [
-            ("site.conf", "/etc/site.conf", 0o444),
-            ("init-a.sql", "/init.d/a.sql", 0o444),
-            ("init-more-run.sh", "/init.d/more/run.sh", 0o555),
-        ]
-    );
-    assert_eq!(parsed.contents.configs["init-a.sql"].0, b"/srv/shop/init/a.sql");
-    // The volume that the file has under that name is another one.
-    let targets: Vec<&str> = web.mounts.iter().map(|mount| mount.target.as_str()).collect();
-    assert_eq!(targets, ["/data", "/init.d"]);
-    assert_eq!(parsed.spec.volumes.keys().collect::<Vec<_>>(), ["data", "data-2"]);
-    // What is too large is refused, with the ways out.
-    let text = "services: {db: {image: 'db:1', volumes: ['./dump.sql:/dump.sql']}}";
-    let files = [SourceFile { name: "app.yml", text }];
-    let wrong = parse(Source { files: &files, ..source }, &Environment::default()).expect_err("too large");
-    assert!(render_all(&wrong).contains("`configs:` for small files"), "{}", render_all(&wrong));
+fn relative_mounts_get_volumes_whose_names_do_not_depend_on_the_disk() {
+    let text = "services:
+  web: {image: 'web:1', volumes: ['./data:/data:ro', './init:/init.d:ro', './site.conf:/site.conf', '~/data:/home']}
+  db: {image: 'db:1', volumes: ['./data/:/rows', './dump.sql:/dump.sql:ro', './init-a.sql:/other', 'data:/named']}
+volumes: {data: }";
+    for directory in ["/srv/shop", "/empty/shop"] {
+        let parsed = parse_beside(text, directory).unwrap();
+        let paths = parsed.mounted_paths.iter().map(|path| (path.source.as_str(), path.volume.as_str(), path.writable));
+        let expected = [
+            ("./data", "data-2", true),
+            ("./init", "init", false),
+            ("./site.conf", "site.conf", true),
+            ("~/data", "home-data", true),
+            ("./dump.sql", "dump.sql", false),
+            ("./init-a.sql", "init-a.sql", true),
+        ];
+        assert_eq!(paths.collect::<Vec<_>>(), expected);
+        assert_eq!(parsed.spec.relative_mounts().count(), 7);
+        assert!(parsed.spec.configs.is_empty());
+        assert_eq!(render_all(&parsed.warnings), "");
+    }
+}
+
+#[test]
+fn a_small_read_only_file_is_a_config_and_a_socket_is_refused() {
+    let with =
+        |mount: &str| parse_beside(&format!("services: {{web: {{image: 'web:1', volumes: [{mount}]}}}}"), "/srv/shop");
+    let parsed = with("'./site.conf:/etc/site.conf:ro'").unwrap();
+    let [config] = parsed.spec.services[&"web".parse().unwrap()].container.configs.as_slice() else { panic!("one") };
+    assert_eq!((config.source.as_str(), config.target.as_str(), config.mode), ("site.conf", "/etc/site.conf", 0o444));
+    assert_eq!(parsed.contents.configs["site.conf"].0, b"/srv/shop/site.conf");
+    assert!(parsed.mounted_paths.is_empty() && parsed.warnings.is_empty());
+    for mount in
+        ["'./socket:/s'", "'~other/a:/a'", "{type: bind, source: ./a, target: /a, bind: {create_host_path: false}}"]
+    {
+        assert!(with(mount).unwrap_err().contains("E0603"), "{mount}");
+    }
+    assert!(render_all(&with("'.:/app', './data:/data'").unwrap().warnings).contains("separate volumes"));
+}
+
+#[test]
+fn a_warning_about_data_differs_from_a_note() {
+    let text = "version: '3'\nservices: {db: {image: 'db:1', volumes: ['./data:/data'], deploy: {replicas: 2}}}";
+    let said = render_all(&parse_beside(text, "/srv/shop").unwrap().warnings);
+    assert!(said.starts_with("note[E0905]") && said.contains("DATA WARNING[E0909]"), "{said}");
+    assert!(said.ends_with("1 warning, 1 note\n"), "{said}");
+}
+
+#[test]
+fn rare_forms_of_compose_and_swarm_are_read() {
+    let text = r#"services:
+  a: {image: 'a:1', ports: ['0:80'], env_file: a.env, environment: {B: !!binary aGk=}, configs: [c]}
+configs: {c: {content: '{{ env "B" }}', template_driver: golang}}
+networks: {default: {driver_opts: {com.docker.network.bridge.name: br-mail}}}"#;
+    let (spec, notes) = project(text).file("a.env", "1A=x").parse().unwrap();
+    assert_eq!(spec["services"]["a"]["container"]["environment"], serde_json::json!({"1A": "x", "B": "hi"}));
+    assert!(spec["services"]["a"]["ports"][0]["published"].is_null());
+    assert!(notes.contains("bridge.name` has no effect"), "{notes}");
 }
 
 #[test]

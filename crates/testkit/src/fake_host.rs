@@ -72,6 +72,21 @@ pub struct FakeHost {
     pub trouble: Trouble,
 }
 
+impl Container {
+    /// The command `write` writes to its relative mounts, and `keep` has an anonymous volume.
+    fn volumes(&self) -> stack_agent::ObservedVolumes {
+        let spec = &self.assigned.spec;
+        let does = |word: &str| spec.container.command.iter().flatten().any(|argument| argument == word);
+        let has_written = does("write") && self.state != ObservedState::Created;
+        let written = spec.container.relative_mounts.keys().filter(|_| has_written);
+        stack_agent::ObservedVolumes {
+            written: written.filter_map(|key| spec.volumes.get(key)?.name.clone()).collect(),
+            anonymous: does("keep").then(|| "/data".to_owned()).into_iter().collect(),
+            heir: does("keep").then(|| stack_agent::plan::slot_name(&self.assigned)),
+        }
+    }
+}
+
 impl FakeHost {
     /// Everything on it.
     #[must_use]
@@ -83,6 +98,7 @@ impl FakeHost {
                 id: container.id.clone(),
                 state: container.state.clone(),
                 ports: ports.collect(),
+                volumes: container.volumes(),
                 complaint: matches!(container.state, ObservedState::Running { health: Some(Health::Unhealthy), .. })
                     .then(|| "the ledger is locked".to_owned()),
             };

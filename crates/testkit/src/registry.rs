@@ -172,6 +172,19 @@ impl Registry {
         layers: &[&[u8]],
         config: &serde_json::Value,
     ) -> Result<String, RegistryError> {
+        self.put_manifest(repository, tag, OCI_MANIFEST, self.put_content(repository, layers, config)?.as_bytes())
+    }
+
+    /// Puts the layers and the configuration of an image, and returns the text of its manifest.
+    ///
+    /// # Errors
+    /// When the registry refuses or the connection fails.
+    pub fn put_content(
+        &self,
+        repository: &str,
+        layers: &[&[u8]],
+        config: &serde_json::Value,
+    ) -> Result<String, RegistryError> {
         let architecture = match std::env::consts::ARCH {
             "x86_64" => "amd64",
             "aarch64" => "arm64",
@@ -192,7 +205,7 @@ impl Registry {
                 "size": config.len() },
             "layers": digests.iter().zip(layers).map(descriptor).collect::<Vec<_>>(),
         });
-        self.put_manifest(repository, tag, OCI_MANIFEST, manifest.to_string().as_bytes())
+        Ok(manifest.to_string())
     }
 
     /// Waits until it answers; false when it ended instead.

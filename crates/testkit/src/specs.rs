@@ -264,3 +264,24 @@ impl Service {
         })
     }
 }
+
+/// Gives a service a writable relative mount `./KEY` with shipped files.
+///
+/// # Panics
+/// The stack has no such service.
+pub fn ship(spec: &mut StackSpec, service: &str, key: &str, version: &str) {
+    use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
+    use stack_model::spec::{Mount, MountSource};
+
+    let name = service.parse().expect("a name");
+    let container = &mut spec.services.get_mut(&name).expect("a service").container;
+    let source =
+        MountSource::Volume { name: Some(key.to_owned()), no_copy: false, subpath: None, labels: Default::default() };
+    container.mounts.push(Mount { target: format!("/{key}"), read_only: false, source });
+    let files =
+        Shipment::Uploaded(ShippedFiles { listing: digest(version), image: digest(version), placeholder: false });
+    container
+        .relative_mounts
+        .insert(key.to_owned(), RelativeMount { source: format!("./{key}"), writable: true, files });
+    spec.volumes.entry(key.to_owned()).or_default();
+}

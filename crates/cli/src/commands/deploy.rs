@@ -1,4 +1,4 @@
-//! `stack deploy`, `plan`, `scale` and `rm`: change the desired state, and wait until it is reached.
+//! `stack deploy`, `scale` and `rm`: change the desired state, and wait until it is reached.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,20 +7,21 @@ use serde::de::DeserializeOwned;
 use stack_api::bodies::{DeployRequest, LogQuery, ScaleRequest, StatusQuery};
 use stack_api::routes::{self, Route};
 use stack_api::views::{
-    DeployResponse, ImageSource, PlanAction, PlanView, ServiceView, StackStatus, TaskView, VolumeView, Written,
+    DeployResponse, ImageSource, ResolvedImage, ServiceView, StackStatus, TaskView, VolumeView, Written,
 };
 use stack_api::{Client, ClientError, ErrorBody, ErrorCode};
 use stack_model::{Milliseconds, ServiceKey, StackSpec};
 
-use crate::arguments::{DeployArguments, PlanArguments};
+use crate::arguments::DeployArguments;
 use crate::commands::build::{self, Choice};
 use crate::commands::logs::read_lines;
 use crate::commands::names::{Known, Meant, suggest_stack};
 use crate::commands::restart::restart_rest;
+use crate::commands::shipping::Mounts;
 use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::progress::{self, Progress, Verdict};
-use crate::request::{Patience, SLOW, Session};
+use crate::request::{Patience, Session};
 use crate::stack_files;
 
 /// How many of a failing task's last lines are shown.
@@ -44,8 +45,13 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         (false, true) => Choice::None,
         (false, false) => Choice::Missing,
     };
+    let mounts = Mounts::preview(&client, &request.spec, asked.mounted_paths).await?;
+    mounts.warn()?;
+    mounts.upload(&client, &mut request.spec).await?;
     build::for_deploy(&client, &mut request.spec, &asked.builds, choice).await?;
     let patience = Patience::new(arguments.timeout);
+    let is_followed = !arguments.detach && patience.left() > 2 * SLOW_ANSWER;
+    let known_volumes = if is_followed { anonymous_volumes(&client, name.as_str()).await } else { BTreeSet::new() };
     let response: DeployResponse = ask(&client, routes::DEPLOY, request, patience).await?;
     for note in &response.notes {
         output::story(note);
@@ -57,12 +63,10 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
             output::story(&format!("image {} is loaded on {nodes} of {asked} hosts only", image.reference));
             output::hint("`stack image load` puts it on all of them");
         }
-        if image.source == ImageSource::Deployed {
-            output::story(&format!(
-                "image {}: its registry did not answer for it, so it stays as deployed",
-                image.reference
-            ));
-        }
+    }
+    warn_about_images(&response.images);
+    for warning in &response.data_warnings {
+        output::data_warning(warning);
     }
     if response.changed {
         output::story(&format!("stack {name} is at revision {}", response.revision));
@@ -75,6 +79,13 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     if !arguments.detach {
         let stable = if response.changed || arguments.force { arguments.stable.into() } else { Milliseconds(0) };
         wait_until_running(&client, name.as_str(), None, stable, patience).await?;
+        // Only hosts know the `VOLUME`s of an image.
+        for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
+            output::note(&format!(
+                "{service} has a volume without a name or backup at {}. It survives restarts and updates on its host; mount a named volume there for data that matters",
+                path.escape_debug()
+            ));
+        }
     }
     if arguments.format == Format::Json {
         output::json(&response)?;
@@ -82,9 +93,31 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
     Ok(ExitCode::Done)
 }
 
+pub(super) fn warn_about_images(images: &[ResolvedImage]) {
+    for image in images {
+        // Controllers of earlier releases give no reason.
+        let unexplained =
+            (image.source == ImageSource::Deployed).then_some("its registry did not answer, so it stays as deployed");
+        if let Some(warning) = image.warning.as_deref().or(unexplained) {
+            output::warning(&format!("image {}: {warning}", image.reference));
+        }
+    }
+}
+
+/// The anonymous volumes of a stack's tasks. It is only for a note, so a failure counts as none.
+async fn anonymous_volumes(client: &Client, stack: &str) -> BTreeSet<(ServiceKey, String)> {
+    let query = StatusQuery { after: 0, wait_milliseconds: 0 };
+    let status = client.call(routes::STACK_STATUS, &[stack], Some(&query), None::<&()>, SLOW_ANSWER).await;
+    let tasks = status.map(|status: StackStatus| status.tasks).unwrap_or_default();
+    tasks
+        .iter()
+        .flat_map(|task| task.anonymous_volumes.iter().map(|path| (task.service.clone(), path.clone())))
+        .collect()
+}
+
 /// Sends a deploy, or asks what it would do. Controllers that are older than this client know no origins, and refuse what they
 /// do not know.
-async fn ask<A: DeserializeOwned>(
+pub(super) async fn ask<A: DeserializeOwned>(
     client: &Client,
     route: Route,
     mut request: DeployRequest,
@@ -264,65 +297,6 @@ async fn show_last_lines(client: &Client, task: &TaskView) {
             output::story(&format!("the output of {name} on {} cannot be read: {}", task.node_name, failure.message));
         }
     }
-}
-
-pub async fn plan(session: &Session, arguments: PlanArguments) -> Result<ExitCode, Failure> {
-    let asked = stack_files::read(&arguments.files)?;
-    let mut request = DeployRequest { prune: arguments.prune, ..asked.request };
-    let (name, client) = (request.spec.name.clone(), session.client()?);
-    let built = build::for_plan(&client, &mut request.spec, &asked.builds).await?;
-    let mut plan: PlanView = ask(&client, routes::PLAN, request, Patience::new(SLOW)).await?;
-    build::show_in_plan(&mut plan, &built);
-    if arguments.format == Format::Json {
-        output::json(&plan)?;
-    } else {
-        for line in plan_lines(name.as_str(), &plan) {
-            output::data(&line);
-        }
-    }
-    Ok(if plan.changed && arguments.exit_code { ExitCode::WouldChange } else { ExitCode::Done })
-}
-
-/// A plan as people read it.
-fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
-    if !plan.changed {
-        return vec![format!("stack {stack}: no change")];
-    }
-    let mut lines = vec![match plan.revision {
-        0 => format!("stack {stack}: new"),
-        revision => format!("stack {stack}: changes revision {revision}"),
-    }];
-    for service in &plan.services {
-        let (sign, word) = match service.action {
-            PlanAction::Create => ('+', "create"),
-            PlanAction::Replace => ('~', "replace the tasks of"),
-            PlanAction::Update => ('~', "update"),
-            PlanAction::Remove => ('-', "remove"),
-            PlanAction::Keep => (' ', "keep"),
-        };
-        lines.push(format!("{sign} {word} {}", service.key.service));
-        if plan.builds.iter().any(|name| name == service.key.service.as_str()) {
-            lines.push("    build its image".to_owned());
-        }
-        for difference in &service.differences {
-            let show = |value: &Option<String>| value.clone().unwrap_or_else(|| "(unset)".to_owned());
-            lines.push(format!("    {}: {} -> {}", difference.path, show(&difference.old), show(&difference.new)));
-        }
-        for start in &service.starts {
-            lines.push(format!("    start {start}"));
-        }
-        for stop in &service.stops {
-            lines.push(format!("    stop {stop}"));
-        }
-        if service.replaces > 0 {
-            lines.push(format!("    {} tasks would be replaced, in turn", service.replaces));
-        }
-        lines.extend(service.notes.iter().map(|note| format!("    {note}")));
-        if let Some(unplaced) = &service.unplaced {
-            lines.push(format!("    {} would stay pending: {}", unplaced.count, unplaced.reason));
-        }
-    }
-    lines
 }
 
 /// `STACK/SERVICE=NUMBER`.

@@ -59,6 +59,9 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                 }
             })
             .await?;
+            if let Some((_, image)) = outcomes.first() {
+                super::image_push::untag_superseded(&client, &request.reference, &image.digest).await?;
+            }
             for (node, image) in outcomes {
                 output::data(&format!("{}: {}", node.name, named(&image)));
             }

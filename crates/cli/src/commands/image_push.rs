@@ -240,6 +240,53 @@ impl Push<'_> {
     }
 }
 
+/// Pushes shipped files without a tag, and returns their manifest. `layer` has the layer, and nothing else.
+pub(super) async fn push_packed(
+    client: &Client,
+    repository: &str,
+    mut layer: std::fs::File,
+    image: &stack_shipping::PackedImage,
+) -> Result<Digest, Failure> {
+    let mut files = BTreeMap::from([(blob_name(&image.layer), (0, layer.seek(SeekFrom::End(0))?))]);
+    for document in [&image.config, &image.manifest] {
+        files.insert(blob_name(&Digest::of(document)), (layer.stream_position()?, document.len() as u64));
+        layer.write_all(document)?;
+    }
+    let layout = Layout { file: layer, files };
+    let push = Push { client, layout: &layout, repository: repository.to_owned(), transfers: Transfers::default() };
+    let listed = Listed { media_type: None, digest: Digest::of(&image.manifest) };
+    push.manifest(&listed, None).await?.ok_or_else(|| fail("the archive lacks parts of the image"))?;
+    Ok(listed.digest)
+}
+
+/// After a pull: removes the tag of another image that the cluster keeps under this name, because deploys would prefer that one.
+pub(super) async fn untag_superseded(client: &Client, name: &str, pulled: &Digest) -> Result<(), Failure> {
+    let Some(reference) = name.parse::<Reference>().ok().filter(|name| name.digest().is_none()) else { return Ok(()) };
+    let (path, tag) = (path_of(&reference), reference.tag().unwrap_or("latest"));
+    let kept = match client
+        .invoke::<Vec<stack_api::views::ClusterImageView>>(stack_api::routes::IMAGES, &[], crate::request::SLOW)
+        .await
+    {
+        // The first release keeps no images.
+        Err(stack_api::ClientError::Refused(body)) if body.code == stack_api::ErrorCode::NotFound => return Ok(()),
+        kept => kept?,
+    };
+    let Some(old) = kept.iter().find(|image| image.reference == format!("{path}:{tag}") && image.digest != *pulled)
+    else {
+        return Ok(());
+    };
+    let url = format!("/v2/{path}/manifests/{tag}");
+    let status = client.registry(Method::DELETE, &url, HeaderMap::new(), "".into()).await?.status();
+    if !status.is_success() {
+        return Err(fail(format!("deploys still use the cluster's own {name}: the removal of its tag got {status}")));
+    }
+    output::note(&format!(
+        "{name} follows its registry from now on; the cluster's own image {} has lost this tag",
+        old.digest
+    ));
+    Ok(())
+}
+
 /// Pushes an image under a name.
 pub async fn push(client: &Client, name: &str, input: Option<&Path>) -> Result<ExitCode, Failure> {
     let reference: Reference = name.parse().map_err(|error| Failure::new(ExitCode::Usage, format!("{error}")))?;

@@ -63,7 +63,7 @@ fn target(state: &Planned, text: &str) -> Result<(String, ImageTarget), Failure>
         Some(digest) => ImageTarget::Digest(digest.clone()),
         None => ImageTarget::Tag(reference.tag().unwrap_or("latest").to_owned()),
     };
-    let repository = reference.name();
+    let repository = super::images::stored_name(state, &reference);
     // An image of another registry that came through the cluster's own.
     let mirrored = stack_planner::images::mirrored_name(&repository);
     let is_there = |name: &String| state.images.repositories.contains_key(name);
@@ -153,6 +153,8 @@ pub(super) async fn set_trust(
     context.store.read_barrier().await?;
     known_to_all(&context.store.state(), KEEPS_IMAGES, "check signatures of images")?;
     VerifyingKey::read(&body.key).map_err(|error| Failure::new(ErrorCode::BadRequest, format!("the key: {error}")))?;
+    let checked = body.images.iter().try_for_each(|pattern| stack_planner::trust::check_pattern(pattern));
+    checked.map_err(|reason| Failure::new(ErrorCode::BadRequest, reason))?;
     let rule = TrustRule { key: body.key, images: body.images, created_at: context.store.time() };
     Ok(written(context.store.propose_as(&Command::SetTrust { name, rule: Some(rule) }, &request).await?))
 }

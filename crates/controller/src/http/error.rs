@@ -61,6 +61,9 @@ pub(super) fn readable_by_all(state: &stack_planner::State, spec: &StackSpec) ->
     if let Some((name, _)) = spec.services.iter().find(|(_, service)| service.mode.is_job()) {
         known_to_all(state, RUNS_JOBS, &format!("run the job `{name}`"))?;
     }
+    if spec.relative_mounts().next().is_some() {
+        super::shipping::require_protocol(state)?;
+    }
     let needed = spec.volumes.values().map(VolumeSpec::protocol).max().unwrap_or(0);
     let Some(old) = state.nodes.values().find(|node| node.description.protocol < needed) else { return Ok(()) };
     let message = format!("{} has an earlier release, and does not know all settings of the volumes", old.name);

@@ -85,10 +85,11 @@ pub(super) async fn rollback(
     let stack = find(&state, &name)?;
     let (to, spec) = former(stack, &name, &asked)?;
     readable_by_all(&state, &spec)?;
+    super::shipping::check(&state, &spec)?;
     // The rules for signed images may be newer than the version.
     let images = spec.services.values().flat_map(|service| service.container.images()).filter_map(|image| {
         let digest = image.digest.clone()?;
-        Some(ResolvedImage { reference: image.reference.clone(), digest, source: ImageSource::Deployed })
+        Some(ResolvedImage { reference: image.reference.clone(), digest, source: ImageSource::Deployed, warning: None })
     });
     signed::check(&context, &state, &images.collect::<Vec<_>>()).await?;
     tracing::info!(service = asked.service.as_ref().map(ServiceName::as_str), to, "rollback");

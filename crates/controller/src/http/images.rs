@@ -30,6 +30,8 @@ pub struct ResolveImageError {
     pub reference: String,
     /// What the registry said, or why it could not be asked. Without any credential.
     pub reason: String,
+    /// The registry refused the credentials, or their helper failed.
+    pub login_failed: bool,
 }
 
 /// Asks registries what a name means now. Given by the daemon, which has an engine.
@@ -65,22 +67,39 @@ fn digest_in(reference: &str) -> Option<Digest> {
     reference.rsplit_once('@').and_then(|(_, digest)| digest.parse().ok())
 }
 
-/// The full name, without a tag, of an image whose name begins with the registry of one of the cluster's hosts.
-pub(super) fn own_name(state: &State, reference: &str) -> Option<String> {
-    let named: Reference = reference.parse().ok()?;
-    let is_own = |node: &Node| {
-        let Some(port) = node.description.registry else { return false };
-        let names = [node.name.as_str(), node.description.hostname.as_str(), &node.address.ip().to_string()];
-        named
-            .registry()
-            .rsplit_once(':')
-            .is_some_and(|(host, said)| names.contains(&host.trim_matches(['[', ']'])) && said.parse() == Ok(port))
+/// The repository of the state that a reference means.
+pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
+    let name = reference.name();
+    let names = match images::own_path(state, &name) {
+        Some(path) => images::names_of_path(path),
+        None => {
+            let pushed = images::names_of_path(&images::path_of_registry(&name));
+            std::iter::once(name.clone()).chain(pushed.into_iter().filter(|name| !images::is_mirrored(name))).collect()
+        }
     };
-    if !state.nodes.values().any(is_own) {
-        return None;
+    names.iter().find(|name| state.images.repositories.contains_key(*name)).or(names.first()).cloned().unwrap_or(name)
+}
+
+/// `HOST:5000/ghcr.io/team/app` names the cluster's own mirror. Hosts share their pulls anyway, so they use the upstream name, which
+/// needs no login at the mirror and follows its tag.
+fn bypass_mirror(state: &State, service: &mut ServiceSpec) {
+    for image in service.container.images_mut() {
+        if let Some(upstream) = images::own_path(state, &image.reference).and_then(images::with_registry) {
+            image.reference = upstream;
+        }
     }
-    let names = images::names_of_path(named.repository());
-    names.iter().find(|name| state.images.repositories.contains_key(*name)).or(names.first()).cloned()
+}
+
+/// The warning for a loaded or pushed image whose name is that of another registry.
+fn hides_registry(state: &State, reference: &str) -> Option<String> {
+    let registry = registry_of(reference);
+    let is_built = kept_with_build(state, reference).is_some_and(|(_, build)| build.is_some());
+    let is_foreign = reference.starts_with(&format!("{registry}/")) && images::own_path(state, reference).is_none();
+    (is_foreign && !is_built).then(|| {
+        format!(
+            "it was loaded or pushed into the cluster, so {registry} is not asked. `stack image pull {reference}` returns to the registry, `pull_policy: never` confirms the copy"
+        )
+    })
 }
 
 /// The image that the cluster keeps by a name.
@@ -91,7 +110,7 @@ fn kept(state: &State, reference: &str) -> Option<Digest> {
 /// The same, with the identity of the build that made it.
 pub(super) fn kept_with_build<'a>(state: &'a State, reference: &str) -> Option<(&'a Digest, Option<&'a Digest>)> {
     let named: Reference = reference.parse().ok()?;
-    let name = own_name(state, reference).unwrap_or_else(|| named.name());
+    let name = stored_name(state, &named);
     let (repository, tag) = (state.images.repositories.get(&name)?, named.tag().unwrap_or("latest"));
     Some((repository.tags.get(tag)?, repository.builds.get(tag)))
 }
@@ -181,6 +200,7 @@ pub(super) async fn pin(
     asking: Asking<'_>,
 ) -> Result<Vec<ResolvedImage>, Failure> {
     let deployed = deployed(state, &spec.name);
+    spec.services.values_mut().for_each(|service| bypass_mirror(state, service));
     // An image that is mounted is looked for as the service's own is.
     let keys = |service: &ServiceSpec| -> Vec<(String, PullPolicy)> {
         let policy = service.container.pull_policy;
@@ -218,11 +238,14 @@ pub(super) async fn pin_service(
 ) -> Result<(), Failure> {
     let (deployed, policy) = (deployed(state, stack), service.container.pull_policy);
     let mut new = Vec::new();
+    bypass_mirror(state, service);
     for image in service.container.images_mut().collect::<Vec<_>>() {
         let (reference, deployed) = (image.reference.clone(), deployed.get(&image.reference));
         let resolved = match &image.digest {
             Some(digest) if Some(digest) == deployed => continue,
-            Some(digest) => ResolvedImage { reference, digest: digest.clone(), source: ImageSource::Reference },
+            Some(digest) => {
+                ResolvedImage { reference, digest: digest.clone(), source: ImageSource::Reference, warning: None }
+            }
             None => resolve(context, state, (&reference, policy), deployed, asking).await?,
         };
         image.digest = Some(resolved.digest.clone());
@@ -238,7 +261,7 @@ async fn resolve(
     deployed: Option<&Digest>,
     asking: Asking<'_>,
 ) -> Result<ResolvedImage, Failure> {
-    let answer = |digest, source| ResolvedImage { reference: reference.to_owned(), digest, source };
+    let answer = |digest, source| ResolvedImage { reference: reference.to_owned(), digest, source, warning: None };
     if let Some(digest) = digest_in(reference) {
         return Ok(answer(digest, ImageSource::Reference));
     }
@@ -249,8 +272,10 @@ async fn resolve(
         answer(digest, ImageSource::Loaded { nodes: all, asked: all })
     };
     let kept = kept(state, reference);
+    let is_kept = kept.is_some();
+    let warning = hides_registry(state, reference).filter(|_| policy == PullPolicy::Missing);
     if let Some(digest) = kept.as_ref().filter(|_| policy != PullPolicy::Always) {
-        return Ok(everywhere(digest.clone()));
+        return Ok(ResolvedImage { warning, ..everywhere(digest.clone()) });
     }
     let (asked, found) = match policy {
         PullPolicy::Always => (0, Vec::new()),
@@ -262,7 +287,7 @@ async fn resolve(
         answer(digest, ImageSource::Loaded { nodes, asked })
     };
     let otherwise = match authority(policy, &found, deployed) {
-        Authority::Hosts(digest) => return Ok(on_hosts(digest)),
+        Authority::Hosts(digest) => return Ok(ResolvedImage { warning, ..on_hosts(digest) }),
         // The cluster's own registry is one, too.
         Authority::Registry { otherwise } => {
             otherwise.or(kept.or_else(|| mirrored(state, reference)).map(Otherwise::Kept))
@@ -271,6 +296,7 @@ async fn resolve(
             return Err(ResolveImageError {
                 reference: reference.to_owned(),
                 reason: format!("none of {asked} hosts has it loaded, and its pull policy is `never`"),
+                login_failed: false,
             }
             .into());
         }
@@ -278,13 +304,20 @@ async fn resolve(
     let credential = state.registry_credential(reference);
     match (in_time(reference, asking.deadline, context.resolver.resolve(reference, credential)).await, otherwise) {
         (Ok(digest), _) => Ok(answer(digest, ImageSource::Registry)),
+        // An outage ends by itself. An expired login does not, and each deploy would succeed with the old image.
+        (Err(error), _) if error.login_failed && !is_kept => Err(Failure::from(error).with_hint(format!(
+            "renew the login with `stack registry login {}`; `pull_policy: never` uses the image that the hosts have",
+            registry_of(reference)
+        ))),
         (Err(error), Some(otherwise)) => {
             tracing::warn!(reference, reason = %error, "the registry is unreachable: using the known digest of the image");
-            Ok(match otherwise {
+            let known = match otherwise {
                 Otherwise::Deployed(digest) => answer(digest, ImageSource::Deployed),
                 Otherwise::Hosts(digest) => on_hosts(digest),
                 Otherwise::Kept(digest) => everywhere(digest),
-            })
+            };
+            let warning = (!is_kept).then(|| format!("the last known version is used: {}", error.reason));
+            Ok(ResolvedImage { warning, ..known })
         }
         (Err(error), None) => Err(error.into()),
     }
@@ -300,7 +333,7 @@ async fn in_time(
     tokio::time::timeout_at(at, answer).await.unwrap_or_else(|_| {
         let registry = registry_of(reference);
         let reason = format!("its registry, {registry}, did not answer in the time that the command has");
-        Err(ResolveImageError { reference: reference.to_owned(), reason })
+        Err(ResolveImageError { reference: reference.to_owned(), reason, login_failed: false })
     })
 }
 

@@ -25,6 +25,7 @@ mod registry;
 mod roles;
 mod session;
 mod sharing;
+mod shipping;
 mod signed;
 mod speaker;
 mod stacks;
@@ -101,6 +102,7 @@ fn for_callers(context: Context) -> Router {
     mount(routes::DEPLOY, put(stacks::deploy).layer(at_most(store::MAX_COMMAND)));
     mount(routes::EDIT_STACK, patch(changes::edit).layer(at_most(store::MAX_COMMAND)));
     mount(routes::REMOVE_STACK, delete(stacks::remove));
+    mount(routes::PREVIEW_MOUNT, post(shipping::preview).layer(at_most(stack_model::shipping::MAX_LISTING_BYTES)));
     mount(routes::PLAN, post(stacks::plan).layer(at_most(store::MAX_COMMAND)));
     mount(routes::STACK_STATUS, get(stacks::status));
     mount(routes::SERVICES, get(stacks::services));

@@ -119,6 +119,13 @@ async fn run(
     let named = wanted.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
     let Place { node, slot, joins } = place(&state, &key, service, named)?;
     let spec = Arc::clone(&service.task_spec);
+    let shipped = spec.container.relative_mounts.values().filter_map(|mount| Some(mount.shipped()?.image.clone()));
+    let images: std::collections::BTreeSet<_> = shipped.collect();
+    if !images.is_empty() && !state.tasks_of(&key).any(|task| task.node == node.id && task.spec == spec) {
+        // Hosts get only the images of their own tasks.
+        let until = context.store.time() + stack_model::Milliseconds::from_seconds(3600);
+        context.store.propose(&stack_planner::Command::LendImages { node: node.id, images, until }).await?;
+    }
     let id = TaskId::from_bits(rand::rng().random());
     let (command, entrypoint) = (words(&wanted.command), wanted.entrypoint.as_deref().unwrap_or_default());
     tracing::info!(service = %key, node = node.name, container = %id, command, entrypoint, "run");

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::Value;
 use stack_api::views::{Difference, PlanAction, PlanView, ResolvedImage, ServicePlan, UnplacedView};
+use stack_model::shipping::RelativeMount;
 use stack_model::spec::{ServiceSpec, StackSpec};
 use stack_model::{Contents, NodeId, ServiceKey, Slot, StackName, TaskFile, TaskId, TaskSpec, Timestamp};
 use stack_planner::volumes::left_path;
@@ -41,7 +42,15 @@ pub(super) fn dry_run(
         .collect();
     let changed = applied.changed;
     let revision = revision(state, &name);
-    Ok(PlanView { revision, changed, services, images, builds: Vec::new() })
+    Ok(PlanView {
+        revision,
+        changed,
+        services,
+        images,
+        builds: Vec::new(),
+        data_warnings: Vec::new(),
+        uploads: Vec::new(),
+    })
 }
 
 /// The revision of a stack that a deploy replaces; 0: there is none.
@@ -161,8 +170,23 @@ fn service(
 }
 
 fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<Difference> {
-    let value = |spec: &ServiceSpec| serde_json::to_value(spec).unwrap_or(Value::Null);
+    let value = |spec: &ServiceSpec| {
+        let mut spec = spec.clone();
+        spec.container.relative_mounts.clear();
+        serde_json::to_value(spec).unwrap_or(Value::Null)
+    };
     let mut found = Vec::new();
+    for (key, new) in &after.container.relative_mounts {
+        let old = before.container.relative_mounts.get(key);
+        let version = |mount: &RelativeMount| Some(mount.shipped()?.listing.hex().chars().take(12).collect());
+        if old != Some(new) {
+            found.push(Difference {
+                path: format!("files of {}", new.source),
+                old: old.and_then(version),
+                new: version(new),
+            });
+        }
+    }
     compare(String::new(), Some(&value(before)), Some(&value(after)), &mut found);
     found
 }

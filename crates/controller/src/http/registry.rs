@@ -9,7 +9,7 @@ use axum::extract::State;
 use stack_api::ErrorCode;
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion, RegistryRequest};
 use stack_model::node::KEEPS_IMAGES;
-use stack_model::{Digest, Readiness};
+use stack_model::{Digest, Readiness, shipping};
 use stack_planner::images::{self, ImageTarget, NewManifest, Repository};
 use stack_planner::{Command, Rejected};
 use subtle::ConstantTimeEq as _;
@@ -42,9 +42,22 @@ pub(super) async fn answer(
             let right = login.filter(|login| bool::from(login.digest.hex().as_bytes().ct_eq(token.hex().as_bytes())));
             RegistryAnswer::Access { writes: right.map(|login| !login.read_only) }
         }
+        // Shipped files often hold keys, and a registry may allow anonymous pulls.
+        RegistryQuestion::Tags { repository, .. }
+        | RegistryQuestion::Manifest { repository, .. }
+        | RegistryQuestion::Remove { repository, .. }
+            if repository == shipping::REPOSITORY =>
+        {
+            RegistryAnswer::Missing
+        }
         RegistryQuestion::Repositories { after, most } => {
-            let names: BTreeSet<String> =
-                state.images.repositories.keys().map(|name| images::path_of_name(name)).collect();
+            let names: BTreeSet<String> = state
+                .images
+                .repositories
+                .keys()
+                .filter(|name| *name != shipping::REPOSITORY)
+                .map(|name| images::path_of_name(name))
+                .collect();
             let names = names.into_iter().filter(|name| after.as_ref().is_none_or(|after| name > after));
             RegistryAnswer::Names { names: names.take(most).collect() }
         }
@@ -74,6 +87,7 @@ pub(super) async fn answer(
         }
         RegistryQuestion::Content { digest, passed } => match images::locate(&state, &digest) {
             None => RegistryAnswer::Missing,
+            Some((image, ..)) if images::is_shipped(&state, image) => RegistryAnswer::Missing,
             Some((image, bytes, holders)) => {
                 let hosts = holders.iter().filter(|node| **node != request.node && !passed.contains(node));
                 let mut up = hosts.filter_map(|node| state.nodes.get(node));

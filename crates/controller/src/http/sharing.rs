@@ -20,7 +20,7 @@ use super::{Context, Failure};
 const LONG_POLL: Duration = Duration::from_secs(30);
 
 fn runs(task: &Task, image: &Digest) -> bool {
-    task.spec.container.images().any(|named| named.digest.as_ref() == Some(image))
+    task.spec.container.image_digests().any(|digest| digest == image)
 }
 
 /// A node may have an image if one of its tasks needs it, if it keeps a copy for the cluster, or if it builds with it. Nodes with a registry answer for

@@ -64,8 +64,8 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
     }
     for ResolvedImage { reference, digest, .. } in resolved {
         let Ok(named) = reference.parse::<Reference>() else { continue };
-        let name = super::images::own_name(state, reference).unwrap_or_else(|| named.name());
-        let rules = trust::rules_for(state, &name);
+        let name = super::images::stored_name(state, &named);
+        let rules = trust::rules_for(state, &named.name());
         let is_known = |key: &str| {
             let verified = context.verified.0.lock().unwrap_or_else(PoisonError::into_inner);
             verified.contains(&(digest.clone(), key.to_owned()))

@@ -15,7 +15,7 @@ use super::error::readable_by_all;
 use super::extract::{Body, Deadline, Named, Query, RequestId};
 use super::history::name_of;
 use super::images::Asking;
-use super::{Context, Failure, files, images, plan_view, views};
+use super::{Context, Failure, files, images, plan_view, shipping, views};
 use crate::identity::Peer;
 use crate::store::ProposeError;
 
@@ -73,6 +73,7 @@ pub(super) async fn deploy(
     context.store.read_barrier().await?;
     let state = context.store.state();
     readable_by_all(&state, &body.spec)?;
+    let data_warnings = shipping::check(&state, &body.spec)?;
     let contents = files::pin(&state, &mut body.spec, body.contents)?;
     let images = images::pin(&context, &state, &mut body.spec, Asking { request_id: &request, deadline }).await?;
     let spec = Box::new(body.spec);
@@ -113,6 +114,7 @@ pub(super) async fn deploy(
         revision: applied.revision,
         changed: applied.changed,
         images,
+        data_warnings,
         notes: notes.filter(|_| applied.changed).collect(),
     }))
 }
@@ -128,13 +130,14 @@ pub(super) async fn plan(
     context.store.read_barrier().await?;
     let state = context.store.state();
     readable_by_all(&state, &body.spec)?;
+    let data_warnings = shipping::check(&state, &body.spec)?;
     let contents = files::pin(&state, &mut body.spec, body.contents)?;
     if let Some(origin) = body.origin.as_ref().filter(|_| !body.prune) {
         stack_planner::origin::judge(&state, &body.spec, origin)?;
     }
     let images = images::pin(&context, &state, &mut body.spec, Asking { request_id: &request, deadline }).await?;
     let view = plan_view::dry_run(&state, context.store.time(), body.spec, body.expected_revision, contents, images);
-    Ok(Json(view.map_err(|rejected| Failure::from(*rejected))?))
+    Ok(Json(PlanView { data_warnings, ..view.map_err(|rejected| Failure::from(*rejected))? }))
 }
 
 pub(super) async fn remove(

@@ -136,6 +136,7 @@ pub(super) fn task(state: &State, task: &Task) -> TaskView {
     let image = &task.spec.container.image;
     TaskView {
         id: task.id,
+        anonymous_volumes: task.status.anonymous_volumes.iter().cloned().collect(),
         service: task.service.clone(),
         slot: task.slot,
         node: task.node,

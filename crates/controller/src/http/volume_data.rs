@@ -175,6 +175,12 @@ async fn check_hosts(
     if let Some(user) = volume.containers.iter().find(needs_it) {
         return refused(format!("container {} on {} has it: remove that first", user.container, source.name));
     }
+    if target.description.protocol >= stack_model::node::SHIPS_FILES {
+        // A task may have run there before its first write to a relative mount.
+        let path = routes::fill(routes::HOST_VOLUME_DISCARD.path, &[name]);
+        super::volumes::ask::<()>(context, target, (http::Method::POST, &path), request, super::shipping::HOST_TIMEOUT)
+            .await?;
+    }
     let is_outdated = state.volumes.get(name).is_some_and(|home| home.outdated.contains_key(&target.id));
     if !is_outdated && !ask_host(context, target, request, Some(name)).await?.is_empty() {
         let remedy = format!("remove it first with `stack volume rm {name} --node {}`", target.name);

@@ -86,12 +86,28 @@ pub(super) async fn forget(
 pub(super) async fn ask<A: serde::de::DeserializeOwned>(
     context: &Context,
     node: &Node,
-    (method, path): (http::Method, &str),
+    route: (http::Method, &str),
     request: &str,
     timeout: Duration,
 ) -> Result<A, Failure> {
-    let headers = with_request_id(request);
-    let answer = context.store.mesh().send((node.id, node.address), method, path, headers, "".into(), timeout).await?;
+    ask_with(context, node, route, None::<&()>, request, timeout).await
+}
+
+/// The same with a JSON body.
+pub(super) async fn ask_with<A: serde::de::DeserializeOwned>(
+    context: &Context,
+    node: &Node,
+    (method, path): (http::Method, &str),
+    body: Option<&(impl serde::Serialize + Sync)>,
+    request: &str,
+    timeout: Duration,
+) -> Result<A, Failure> {
+    let mut headers = with_request_id(request);
+    headers.insert(http::header::CONTENT_TYPE, http::HeaderValue::from_static("application/json"));
+    let body = body.map(serde_json::to_vec).transpose();
+    let body = body.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?.unwrap_or_default();
+    let answer =
+        context.store.mesh().send((node.id, node.address), method, path, headers, body.into(), timeout).await?;
     let status = answer.status();
     let broken = |error: reqwest::Error| {
         Failure::new(ErrorCode::Upstream, format!("the answer of {} broke off: {error}", node.name))

@@ -7,6 +7,7 @@ pub mod join;
 pub mod life;
 pub mod peer;
 pub mod renewal;
+mod server_names;
 pub mod token;
 mod verifier;
 
@@ -14,4 +15,5 @@ pub use authority::{Authority, IssueError, Subject};
 pub use credentials::{Credentials, CredentialsError, NodeIdentity};
 pub use join::{JoinError, JoinTarget};
 pub use peer::{Peer, PeerError};
+pub use server_names::server_names;
 pub use token::{JoinToken, TokenError};

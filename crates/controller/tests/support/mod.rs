@@ -48,7 +48,7 @@ impl ImageResolver for Registry {
             }
             if reference.starts_with("missing") {
                 let reason = "the registry says there is no such image".to_owned();
-                return Err(ResolveImageError { reference: reference.to_owned(), reason });
+                return Err(ResolveImageError { reference: reference.to_owned(), reason, login_failed: false });
             }
             Ok(format!("sha256:{}", "ab".repeat(32)).parse().unwrap())
         })

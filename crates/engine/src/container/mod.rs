@@ -51,7 +51,7 @@ pub(crate) use shim::{Shim, ShimProgram, is_absent, kill_shims_of, spawn as spaw
 pub use signals::number as signal_number;
 pub use spec::{ContainerVolume, SpecError, USUAL_MASKED_PATHS, USUAL_READ_ONLY_PATHS, check, stop_signal, volumes};
 pub(crate) use spec::{arguments, environment, hostname};
-pub use stack_oci::{DeviceMapping, Health, Healthcheck, ImageDefaults, Ulimit};
+pub use stack_oci::{DeviceMapping, Health, Healthcheck, ImageDefaults, Ulimit, image_defaults};
 pub use stack_shim::launch::IdRange;
 pub use stack_shim::protocol::Attach;
 pub use users::{FEWEST_IDS, LOWEST_ID, UserNamespaces};

@@ -19,6 +19,13 @@ pub struct ContainerPaths {
 }
 
 impl Engine {
+    /// The volumes of a container, with those of its image.
+    #[must_use]
+    pub fn volumes_of(&self, id: &ContainerId) -> Vec<crate::container::ContainerVolume> {
+        let record = super::locked(&self.inner.containers).get(id).map(|slot| slot.record());
+        record.map(|record| crate::container::volumes(id, &record.config, &record.image)).unwrap_or_default()
+    }
+
     /// Looks for them on the disk.
     #[must_use]
     pub fn paths_of(&self, id: &ContainerId) -> ContainerPaths {

@@ -11,7 +11,7 @@ use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use stack_faults::crash_point;
 
 use super::seal::{Seal, Sealing, Unsealing};
-use super::{NEW, RECORD, Volume, VolumeError, Volumes};
+use super::{NEW, RECORD, SHIPPED, Volume, VolumeError, Volumes};
 use crate::image::compression::decoder;
 use crate::image::pack::{PackError, Packer, Reading};
 use crate::image::tar_reader::{TarError, TarReader};
@@ -100,6 +100,10 @@ pub(super) fn write_archive<W: Write>(data: &Path, writer: W, reading: Reading) 
     let root = OwnedFd::from(File::open(data)?);
     let mut packer = Packer::of_volume(Sealing::new(writer), reading);
     packer.tree(root.as_fd(), b".")?;
+    match File::open(data.with_file_name(SHIPPED)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+        record => packer.one(record?.as_fd(), format!("./{SHIPPED}").as_bytes())?,
+    }
     packer.archive().comment(Sealing::comment)?;
     Ok(packer.finish()?.into_inner())
 }
@@ -149,6 +153,9 @@ impl Volumes {
             .and_then(|()| fs::set_permissions(&data, fs::Permissions::from_mode(0o755)))
             .map_err(failed)?;
         let describes_root = unpack(archive, &data)?;
+        if fs::symlink_metadata(data.join(SHIPPED)).is_ok_and(|record| record.is_file() && record.nlink() == 1) {
+            fs::rename(data.join(SHIPPED), directory.path().join(SHIPPED)).map_err(failed)?;
+        }
         crash_point!("transfer.unpacked");
         let sync = || Ok(nix::unistd::syncfs(File::open(&data)?)?);
         sync().map_err(|source| VolumeDataError::Disk { action: "write everything", name: name.to_owned(), source })?;

@@ -30,6 +30,8 @@ pub(crate) use usage::bytes_below;
 
 /// The file in a volume's directory that says what it is.
 const RECORD: &str = "volume.json";
+/// The agent's record of the files that it shipped into a volume. It lies beside the data, and archives carry it as a file.
+const SHIPPED: &str = ".stack-shipped.json";
 /// How directories are called that are no volumes yet, and that are none any more. No volume's name begins so.
 const NEW: &str = ".new-";
 const GONE: &str = ".gone-";
@@ -351,7 +353,7 @@ impl Volumes {
     ///
     /// # Errors
     /// When the data of the volume is replaced or moved.
-    pub(crate) fn begin_use(&self, name: &str) -> Result<(), VolumeError> {
+    pub fn begin_use(&self, name: &str) -> Result<(), VolumeError> {
         if !self.claims.start(name) {
             return Err(VolumeError::Busy { name: name.to_owned() });
         }
@@ -427,6 +429,14 @@ impl Volumes {
     /// When there is none.
     pub fn data(&self, name: &str) -> Result<PathBuf, VolumeError> {
         self.inspect(name).map(|_| self.root.join(name).join("_data"))
+    }
+
+    /// The paths of a volume's data and of its record of shipped files. Neither has to exist.
+    ///
+    /// # Errors
+    /// The name is invalid.
+    pub fn shipped_paths(&self, name: &str) -> Result<(PathBuf, PathBuf), VolumeError> {
+        check(name).map(|()| (self.root.join(name).join("_data"), self.root.join(name).join(SHIPPED)))
     }
 
     /// All volumes, by name. One whose record cannot be read is left out.

@@ -9,6 +9,7 @@ use super::is_false;
 use crate::files::{FileKind, FileReference};
 use crate::lifecycle::Hook;
 use crate::limits::FineLimits;
+use crate::shipping::RelativeMount;
 use crate::time::Milliseconds;
 use stack_oci::{DeviceMapping, Digest, Ulimit};
 
@@ -74,6 +75,9 @@ pub struct ContainerSpec {
     /// File systems in the container.
     #[serde(default)]
     pub mounts: Vec<Mount>,
+    /// The volumes of `mounts` that stand for a path of the client, by their keys.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub relative_mounts: BTreeMap<String, RelativeMount>,
     /// Secrets of the stack.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub secrets: Vec<FileReference>,
@@ -199,6 +203,12 @@ impl ContainerSpec {
             FileKind::Secret => &self.secrets,
             FileKind::Config => &self.configs,
         }
+    }
+
+    /// The digests of all images that its host needs: [`Self::images`], and those with shipped files.
+    pub fn image_digests(&self) -> impl Iterator<Item = &Digest> {
+        let shipped = self.relative_mounts.values().filter_map(|mount| Some(&mount.shipped()?.image));
+        self.images().filter_map(|image| image.digest.as_ref()).chain(shipped)
     }
 
     /// The images that it needs: the one that it runs, then those that are mounted in it.

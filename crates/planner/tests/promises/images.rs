@@ -224,12 +224,16 @@ fn repositories_have_two_kinds_of_names() {
     for (path, name) in [
         ("app", "docker.io/library/app"),
         ("team/app", "docker.io/team/app"),
-        ("docker.io/library/nginx", "mirror/docker.io/library/nginx"),
+        ("registry.example/my_app", "registry.example/my_app"),
         ("registry.example_5000/app", "registry.example:5000/app"),
     ] {
         assert_eq!(names_of_path(path)[0], name);
         assert_eq!(path_of_name(name), path);
     }
+    // A push gets the first name. Under the second one a prune would take it for a copy.
+    assert_eq!(names_of_path("docker.io/library/nginx"), ["docker.io/library/nginx", "mirror/docker.io/library/nginx"]);
+    assert_eq!(path_of_name("mirror/docker.io/library/nginx"), "docker.io/library/nginx");
+    assert_eq!(names_of_path("r.example/my_app")[2], "r.example/my:app", "as earlier releases stored it");
     assert_eq!(names_of_path("ghcr.io/team/app"), ["ghcr.io/team/app", "mirror/ghcr.io/team/app"]);
 }
 

@@ -1,7 +1,8 @@
 //! Pure. Warnings about valid stacks that behave differently on several hosts.
 
+use stack_model::StackSpec;
+use stack_model::shipping::Shipment;
 use stack_model::spec::{MountSource, PublishMode, ServiceSpec, UpdateOrder};
-use stack_model::{ServiceName, StackSpec};
 
 use super::read::Fields;
 use crate::code::Code;
@@ -45,9 +46,11 @@ fn never_starts_first(service: &ServiceSpec) -> Option<&'static str> {
 fn one_writer(spec: &StackSpec, service: &ServiceSpec) -> Option<&'static str> {
     let is_alone = service.mode.slots() == Some(1);
     let has_one = |name: &String| {
-        spec.volumes.get(name).is_some_and(|volume| {
-            (is_alone || volume.per_replica) && volume.driver_options.is_empty() && !volume.start_empty
-        })
+        // Shipped files have a writer only after the first write.
+        !has_shipped_files(service, name)
+            && spec.volumes.get(name).is_some_and(|volume| {
+                (is_alone || volume.per_replica) && volume.driver_options.is_empty() && !volume.start_empty
+            })
     };
     let mut written = service.container.mounts.iter().filter(|mount| !mount.read_only);
     let found =
@@ -67,34 +70,25 @@ fn is_pinned(service: &ServiceSpec) -> bool {
         })
 }
 
+fn has_shipped_files(service: &ServiceSpec, volume: &str) -> bool {
+    service.container.relative_mounts.get(volume).is_some_and(|mount| mount.files != Shipment::Missing)
+}
+
+/// The only task of a service follows its volume. Several replicas that write to one volume have a copy on each host.
 fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
-    let mut found: Vec<(&str, &ServiceName)> = Vec::new();
-    for (name, service) in spec.services.iter().filter(|(_, service)| !is_pinned(service)) {
-        for mount in &service.container.mounts {
-            let MountSource::Volume { name: Some(volume), .. } = &mount.source else { continue };
-            let is_local =
-                spec.volumes.get(volume).is_some_and(|volume| volume.driver_options.is_empty() && !volume.start_empty);
-            if is_local && found.iter().all(|(other, _)| *other != volume.as_str()) {
-                found.push((volume, name));
+    let volumes = top.fields("volumes");
+    let is_spread = |service: &ServiceSpec| service.mode.slots().is_some_and(|slots| slots > 1) && !is_pinned(service);
+    for (name, service) in spec.services.iter().filter(|(_, service)| is_spread(service)) {
+        for mount in service.container.mounts.iter().filter(|mount| !mount.read_only) {
+            let MountSource::Volume { name: Some(key), .. } = &mount.source else { continue };
+            let Some(volume) = spec.volumes.get(key).filter(|_| !has_shipped_files(service, key)) else { continue };
+            if volume.driver_options.is_empty() && !volume.start_empty && !volume.per_replica {
+                let message =
+                    format!("the replicas of `{name}` do not share volume `{key}`: each host has its own data");
+                journal.push(Problem::new(Code::DataOnOneHost, volumes.key_place(key), &volumes.path.key(key), message).hint(
+                    "give each replica its own volume (`x-stack-per-replica: true`), mount shared storage with `driver_opts`, or mark a cache with `x-stack-when-lost: start-empty`",
+                ));
             }
         }
     }
-    let Some((first, service)) = found.first() else { return };
-    let others = match found.len() {
-        1 => String::new(),
-        2 => ", and so is another one".to_owned(),
-        count => format!(", and so are {} others", count - 1),
-    };
-    let volumes = top.fields("volumes");
-    journal.push(
-        Problem::new(
-            Code::DataOnOneHost,
-            volumes.key_place(first),
-            &volumes.path.key(first),
-            format!("volume `{first}` is a directory of one host{others}: `{service}` has its data there alone"),
-        )
-        .hint(
-            "keep the service on hosts that you choose (`placement.constraints: [node.hostname == db1]`), or mount shared storage with `driver_opts`; `x-stack-when-lost: start-empty` is for a cache",
-        ),
-    );
 }

@@ -46,6 +46,7 @@ pub(super) fn container(fields: &Fields<'_>, context: &Context<'_>, journal: &mu
         dns_search: fields.texts("dns_search", journal).unwrap_or_default(),
         dns_options: fields.texts("dns_opt", journal).unwrap_or_default(),
         mounts: mounts::mounts(fields, context, journal),
+        relative_mounts: std::collections::BTreeMap::new(),
         secrets: files::references(fields, FileKind::Secret, journal),
         configs: files::references(fields, FileKind::Config, journal),
         read_only: fields.boolean("read_only", journal).unwrap_or(false),

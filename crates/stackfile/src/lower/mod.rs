@@ -46,6 +46,7 @@ pub(crate) struct Context<'a> {
 pub(crate) fn lower(
     root: &Node,
     name: Option<StackName>,
+    mounted_paths: &[crate::MountedPath],
     context: &Context<'_>,
     journal: &mut Journal,
 ) -> Option<(StackSpec, FileContents)> {
@@ -93,7 +94,8 @@ pub(crate) fn lower(
     if journal.has_errors() {
         return None;
     }
-    let spec = StackSpec { name: name?, services, networks, volumes, secrets, configs };
+    let mut spec = StackSpec { name: name?, services, networks, volumes, secrets, configs };
+    crate::relative::mark(&mut spec, mounted_paths);
     advice::advise(&spec, &top, journal);
     Some((spec, contents))
 }
@@ -255,8 +257,7 @@ const HOLDING_OPTIONS: [(&str, &[&str]); 7] = [
 ];
 
 /// Options that have no meaning between hosts, and why.
-const MEANINGLESS_OPTIONS: [(&str, &str); 4] = [
-    ("com.docker.network.bridge.name", "leave it out: hosts choose the names of their bridges, to keep stacks apart"),
+const MEANINGLESS_OPTIONS: [(&str, &str); 3] = [
     ("parent", "leave it out: it is of macvlan and ipvlan, which are made on one host with `docker network create`"),
     ("macvlan_mode", "leave it out: it is of macvlan, which is made on one host with `docker network create`"),
     ("ipvlan_mode", "leave it out: it is of ipvlan, which is made on one host with `docker network create`"),
@@ -271,7 +272,10 @@ fn other_option(key: &str, entry: &Entry, path: &Path<'_>, journal: &mut Journal
     }
     let refuse = |code, problem| Problem::new(code, entry.key_place, path, problem);
     let refused = || format!("the network option `{key}` has no meaning on a network that joins hosts");
-    journal.push(if let Some((_, reason)) = MEANINGLESS_OPTIONS.iter().find(|(name, _)| *name == key) {
+    journal.push(if key == "com.docker.network.bridge.name" {
+        refuse(Code::Noted, format!("`{key}` has no effect: hosts choose the names of their bridges"))
+            .hint("firewall rules of the host that name this interface do not apply")
+    } else if let Some((_, reason)) = MEANINGLESS_OPTIONS.iter().find(|(name, _)| *name == key) {
         refuse(Code::Refused, refused()).hint(*reason)
     } else if let Some((_, values)) = holding {
         let value = values.first().copied().unwrap_or_default();

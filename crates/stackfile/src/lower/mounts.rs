@@ -141,10 +141,13 @@ fn bind(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> Op
                 Code::RelativeBind,
                 written.place,
                 &path,
-                format!("{} is on the computer that deploys, not on the hosts", written.quoted()),
+                format!(
+                    "{} is no readable file or directory of this computer, so it cannot be shipped",
+                    written.quoted()
+                ),
             )
             .hint(format!(
-                "use a named volume for data, `configs:` for small files, an image (`build:` on your computer) for large ones, or a path that is on every host{here}"
+                "use a named volume for data, or an absolute path for something that is on every host{here}"
             )),
         );
         return None;

@@ -61,17 +61,19 @@ pub(super) fn check_content(content: &[u8], file: &Fields<'_>, journal: &mut Jou
     let key = "template_driver";
     let problem = match std::str::from_utf8(content) {
         Err(_) => "it is not text, so templates cannot be filled in",
-        Ok(text) if insides(text).any(|inside| !KNOWN.contains(&inside)) => {
+        Ok(text)
+            if insides(text).any(|inside| {
+                !KNOWN.contains(&inside) && stack_model::Placeholders::variable_name(inside).is_none()
+            }) =>
+        {
             "it has a template that hosts do not fill in"
         }
         Ok(_) => return,
     };
-    journal.push(
-        Problem::new(Code::Refused, file.key_place(key), &file.path.key(key), problem).hint(format!(
-            "known are `{{{{{}}}}}`; remove `{key}` if nothing is to be filled in",
-            KNOWN.join("}}`, `{{")
-        )),
-    );
+    journal.push(Problem::new(Code::Refused, file.key_place(key), &file.path.key(key), problem).hint(format!(
+        "known are `{{{{{}}}}}` and `{{{{env \"NAME\"}}}}`; remove `{key}` if nothing is to be filled in",
+        KNOWN.join("}}`, `{{")
+    )));
 }
 
 fn check_text(node: &Node, path: &Path<'_>, journal: &mut Journal) {

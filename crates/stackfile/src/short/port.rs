@@ -63,7 +63,8 @@ pub(crate) fn parse(text: &str) -> Result<Vec<ShortPort>, PortError> {
     if published.is_empty() {
         return Ok((first_target..=last_target).map(|target| port(target, None)).collect());
     }
-    let (first, last) = range(published)?;
+    // Port 0 asks for any free one.
+    let (first, last) = if published == "0" { (0, 0) } else { range(published)? };
     if last - first == last_target - first_target {
         return Ok((first_target..=last_target)
             .zip(first..=last)

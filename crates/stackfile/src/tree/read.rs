@@ -356,6 +356,11 @@ fn tagged_scalar(text: &str, plain: bool, tag: &Tag, place: Place, journal: &mut
             ("int", Value::Integer(_)) | ("bool", Value::Boolean(_)) | ("null", Value::Null) => Some(resolved),
             #[allow(clippy::cast_precision_loss, reason = "a number that is asked for as floating point")]
             ("float", Value::Integer(number)) => Some(Value::Float(*number as f64)),
+            ("binary", _) => {
+                let encoded: String = text.split_whitespace().collect();
+                let bytes = base64::Engine::decode(&base64::engine::general_purpose::STANDARD, encoded).ok();
+                bytes.and_then(|bytes| String::from_utf8(bytes).ok()).map(Value::Text)
+            }
             ("float", Value::Float(_)) => Some(resolved),
             _ => None,
         };

@@ -14,8 +14,10 @@ use crate::specs;
 
 /// The stack whose services have data.
 pub(super) const STACK: &str = "data";
-/// Its service with one replica.
-pub(super) const ALONE: &str = "data/db";
+/// Its services with one replica.
+pub(super) const ALONE: [&str; 2] = ["data/db", "data/wiki"];
+/// A relative mount without `:ro` that its service only reads.
+const READ_ONLY: &str = "html";
 
 /// A volume on the disk of a host.
 #[derive(Debug, Clone, Copy)]
@@ -35,7 +37,7 @@ fn volumes(assigned: &AssignedTask) -> Vec<String> {
     if assigned.service.stack.as_str() != STACK {
         return Vec::new();
     }
-    let volumes = assigned.spec.volumes.values();
+    let volumes = assigned.spec.volumes.iter().filter(|(key, _)| *key != READ_ONLY).map(|(_, volume)| volume);
     volumes.filter_map(|volume| volume.name_for(assigned.slot).map(std::borrow::Cow::into_owned)).collect()
 }
 
@@ -58,7 +60,11 @@ impl World {
         let replicas = u32::try_from(self.dice.between(1, 3)).unwrap_or(1);
         let ring = specs::service("ring").replicas(replicas).command(&["serve", &version]);
         let ring = ring.with(|spec| spec.container.mounts.push(mount("part")));
-        let mut spec: StackSpec = specs::stack(STACK, [("db", db), ("ring", ring)]);
+        let wiki = specs::service("wiki").command(&["serve", &version, "write"]).start_first();
+        let site = specs::service("site").command(&["serve", &version]).start_first();
+        let mut spec: StackSpec = specs::stack(STACK, [("db", db), ("ring", ring), ("wiki", wiki), ("site", site)]);
+        specs::ship(&mut spec, "wiki", "pages", &version);
+        specs::ship(&mut spec, "site", READ_ONLY, &version);
         for volume in ["rows", "log", "part"] {
             let per_replica = volume == "part";
             spec.volumes.insert(volume.to_owned(), VolumeSpec { per_replica, ..VolumeSpec::default() });
@@ -99,12 +105,21 @@ impl World {
     /// A container has started: all rows are there, and no other host writes any.
     pub(super) fn check_data(&mut self, node: NodeId, task: TaskId) -> Result<(), String> {
         let assigned = self.hosts.get(&node).and_then(|host| host.host.assigned(task));
+        let is_shipped = assigned.is_some_and(|assigned| !assigned.spec.container.relative_mounts.is_empty());
+        if self.state.volumes.contains_key(&format!("{STACK}_{READ_ONLY}")) {
+            return Err("a service that only reads its shipped files is bound to a host".to_owned());
+        }
         for name in assigned.map(volumes).unwrap_or_default() {
             if !self.state.nodes.contains_key(&node) {
                 // It was removed, and does not know yet.
                 continue;
             }
             let homes = self.state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
+            if is_shipped && !homes.contains(&node) && !self.disks.rows.contains_key(&name) {
+                // The promise for shipped files begins with the report of their first write.
+                self.disks.copies.entry((node, name)).or_insert(Copy { rows: 0, generation: 0 });
+                continue;
+            }
             let mut others = homes.into_iter().filter(|other| *other != node && self.state.nodes.contains_key(other));
             if let Some(other) = others.find(|other| self.runs_with(*other, &name)) {
                 return Err(format!("{} and {} write to {name}", self.name(other), self.name(node)));

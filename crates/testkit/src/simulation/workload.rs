@@ -173,7 +173,7 @@ impl World {
 
     fn scale(&mut self) -> Result<(), String> {
         // Replicas that share a volume have different data.
-        let is_shared = |key: &&ServiceKey| key.to_string() != ALONE;
+        let is_shared = |key: &&ServiceKey| !ALONE.contains(&key.to_string().as_str());
         let keys: Vec<ServiceKey> = self.state.services.keys().filter(is_shared).cloned().collect();
         let Some(key) = self.dice.pick(&keys).cloned() else { return Ok(()) };
         let count = u32::try_from(self.dice.below(7)).unwrap_or(0);

@@ -1,0 +1,70 @@
+//! Anonymous volumes, such as an image's `VOLUME`. As in Compose, the next container of a slot takes them over. They are removed
+//! with the last container that has them.
+
+use stack_engine::Engine;
+use stack_engine::container::{
+    Container, ContainerConfig, ContainerId, ContainerMount, ContainerMountSource, ContainerState, ContainerVolume,
+    volumes,
+};
+use stack_engine::volume::VolumeError;
+
+use crate::host::StepFailure;
+use crate::translate::{TASK_LABEL, slot_of};
+
+/// The label with the volumes that a container took over, separated by commas.
+const INHERITED: &str = "stack.inherited-volumes";
+
+/// The anonymous volumes of a container, its own and inherited ones.
+pub(crate) fn of(engine: &Engine, container: &Container) -> Vec<ContainerVolume> {
+    let inherited = container.config.labels.get(INHERITED).map_or("", String::as_str);
+    let mut all = engine.volumes_of(&container.id);
+    all.retain(|volume| volume.anonymous || inherited.split(',').any(|name| name == volume.name));
+    all
+}
+
+/// Gives a new container the anonymous volumes that the former containers of its slot have at the same paths.
+pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerConfig) -> Result<(), StepFailure> {
+    config.labels.remove(INHERITED);
+    let mut own = volumes(id, config, &super::image_of(engine, config)?.1);
+    own.retain(|volume| volume.anonymous);
+    if own.is_empty() {
+        return Ok(());
+    }
+    let slot = slot_of(&config.labels);
+    let mut former = engine.list();
+    former.retain(|container| container.labels.contains_key(TASK_LABEL) && slot_of(&container.labels) == slot);
+    // A leader of an earlier release starts the new task first. Two databases must never share their files.
+    if former.iter().any(|container| matches!(container.state, ContainerState::Running { .. })) {
+        return Ok(());
+    }
+    former.sort_by_key(|container| std::cmp::Reverse(container.created_at));
+    let former: Vec<ContainerVolume> = former.iter().flat_map(|container| of(engine, container)).collect();
+    let mut inherited = Vec::new();
+    for ContainerVolume { target, .. } in own {
+        let is_same = |volume: &&ContainerVolume| volume.target.trim_end_matches('/') == target.trim_end_matches('/');
+        let exists = |volume: &&ContainerVolume| engine.volumes().inspect(&volume.name).is_ok();
+        let Some(ContainerVolume { name, .. }) = former.iter().filter(is_same).find(exists) else { continue };
+        inherited.push(name.as_str());
+        let present = config.mounts.iter_mut().find(|mount| mount.target == target);
+        if let Some(ContainerMount { source: ContainerMountSource::Volume { name: unnamed, .. }, .. }) = present {
+            *unnamed = Some(name.clone());
+        } else {
+            let source = ContainerMountSource::Volume { name: Some(name.clone()), no_copy: false, subpath: None };
+            config.mounts.push(ContainerMount { relabel: None, target, read_only: false, source });
+        }
+    }
+    if !inherited.is_empty() {
+        config.labels.insert(INHERITED.to_owned(), inherited.join(","));
+    }
+    Ok(())
+}
+
+/// Removes the anonymous volumes of a removed container, unless another one has them. Blocking.
+pub(crate) fn release(engine: &Engine, volumes: &[ContainerVolume]) {
+    for volume in volumes {
+        match engine.remove_volume(&volume.name) {
+            Ok(()) | Err(VolumeError::Missing { .. } | VolumeError::InUse { .. }) => {}
+            Err(error) => tracing::warn!(volume = volume.name, %error, "cannot remove an anonymous volume"),
+        }
+    }
+}

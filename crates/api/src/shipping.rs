@@ -1,0 +1,90 @@
+//! Previews of relative mounts: before a deploy, the client learns what it has to upload and which data is concerned.
+
+use serde::{Deserialize, Serialize};
+use stack_model::shipping::{Conflict, Listing, ShippedFiles};
+use stack_model::{Digest, ServiceName, TaskId};
+use utoipa::ToSchema;
+
+/// `POST /v1/stacks/{stack}/mounts/preview`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MountRequest {
+    /// The key of its volume in the stack.
+    pub volume: String,
+    /// The services that mount it, each with the path in the container.
+    #[schema(value_type = Vec<Vec<String>>)]
+    pub targets: Vec<(ServiceName, String)>,
+    /// The digest of `listing`.
+    #[schema(value_type = Option<String>)]
+    pub digest: Option<Digest>,
+    /// `None`: the path does not exist on the client.
+    #[schema(value_type = Option<Object>)]
+    pub listing: Option<Listing>,
+}
+
+/// The response to a [`MountRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MountPreview {
+    /// The cluster has these files already. For a missing path: the files of the last deploy.
+    #[schema(value_type = Option<Object>)]
+    pub stored: Option<ShippedFiles>,
+    /// The hosts with the volume, or with a task that mounts the path.
+    pub hosts: Vec<MountHost>,
+}
+
+/// One host of a [`MountPreview`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct MountHost {
+    /// The name of the node.
+    pub node: String,
+    /// Its response. A host that cannot be asked has no conflicts here, and data in each tmpfs.
+    pub preview: HostMountPreview,
+    /// Why it could not be asked.
+    pub problem: Option<String>,
+}
+
+/// A path in the container of a task.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TaskPath {
+    /// Id of the task.
+    #[schema(value_type = String)]
+    pub task: TaskId,
+    /// Absolute.
+    pub path: String,
+}
+
+/// `POST /v1/host/volumes/{volume}/preview`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HostMountRequest {
+    /// The new files.
+    #[schema(value_type = Option<Object>)]
+    pub listing: Option<Listing>,
+    /// The tmpfs mounts that the volume replaces.
+    pub tmpfs: Vec<TaskPath>,
+}
+
+/// The response to a [`HostMountRequest`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct HostMountPreview {
+    /// The changes that the host would not apply.
+    #[schema(value_type = Vec<Object>)]
+    pub conflicts: Vec<Conflict>,
+    /// Their content ends with their tasks.
+    pub tmpfs_with_data: Vec<TaskPath>,
+}
+
+/// Content of the client that a deploy needs. `stack plan` lists it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Upload {
+    /// `mount`, `config`, `secret` or `build context`.
+    pub kind: String,
+    /// The path, or the key of a config or secret.
+    pub source: String,
+    /// The size of a mount or config.
+    pub bytes: Option<u64>,
+    /// The entries of a mounted directory. Those of directories end with `/`.
+    pub files: Vec<String>,
+    /// The cluster has it, and it is not sent again.
+    pub stored: bool,
+}

@@ -1,0 +1,237 @@
+//! Ships the files of relative mounts for `stack deploy`, and previews that for `stack plan`.
+
+use std::io::IsTerminal as _;
+
+use stack_api::error::full_text;
+use stack_api::shipping::{MountHost, MountPreview, MountRequest, TaskPath, Upload};
+use stack_api::{Client, ClientError, ErrorCode, routes};
+use stack_model::shipping::{Conflict, ConflictKind, Entry, REPOSITORY, SINGLE_FILE, Shipment, ShippedFiles};
+use stack_model::spec::MountSource;
+use stack_model::{Digest, ServiceName, StackSpec};
+use stack_shipping::{Source, SourceError};
+use stack_stackfile::MountedPath;
+
+use crate::commands::image::unnamed_file;
+use crate::commands::image_push::push_packed;
+use crate::failure::{ExitCode, Failure};
+use crate::request::SLOW;
+use crate::stack_files::with_home;
+use crate::{output, prompt};
+
+/// A deploy prints so many conflicts; `stack plan` prints all.
+const MAX_WARNINGS: usize = 20;
+
+struct Previewed {
+    path: MountedPath,
+    /// `None`: it does not exist here.
+    source: Option<Source>,
+    preview: MountPreview,
+}
+
+/// The relative mounts of a stack, compared with the cluster.
+pub struct Mounts(Vec<Previewed>);
+
+fn cannot_ship(path: &MountedPath) -> impl Fn(SourceError) -> Failure {
+    move |error| {
+        Failure::new(ExitCode::StackFile, format!("cannot ship `{}`: {}", path.source, full_text(&error))).with_hint(format!(
+            "mount only the files that the service needs. If it is a data directory, mount a named volume `{}` instead: it keeps the data that is on the hosts",
+            path.volume
+        ))
+    }
+}
+
+/// Pure. The services that mount a volume, and where.
+fn targets(spec: &StackSpec, volume: &str) -> Vec<(ServiceName, String)> {
+    let all = spec
+        .services
+        .iter()
+        .flat_map(|(name, service)| service.container.mounts.iter().map(move |mount| (name, mount)));
+    all.filter(|(_, mount)| matches!(&mount.source, MountSource::Volume { name: Some(key), .. } if key == volume))
+        .map(|(name, mount)| (name.clone(), mount.target.clone()))
+        .collect()
+}
+
+/// Pure. An entry as the stack file would name it.
+fn shown(source: &str, entry: &str) -> String {
+    if entry.is_empty() || entry == SINGLE_FILE {
+        source.to_owned()
+    } else {
+        format!("{source}/{}", entry.escape_debug())
+    }
+}
+
+/// Pure.
+fn conflict_text(source: &str, node: &str, Conflict { path, kind }: &Conflict) -> String {
+    let reason = match kind {
+        ConflictKind::Modified => format!("a container on {node} has changed it"),
+        ConflictKind::Created => format!("a container on {node} has created its own"),
+        ConflictKind::Database => format!("it holds a database on {node}"),
+        ConflictKind::Type => format!("it has data on {node}, and is a file on one side and a directory on the other"),
+    };
+    format!("conflict: {} is not updated, because {reason}", shown(source, path))
+}
+
+impl Mounts {
+    /// Reads the files, and asks the cluster. Only names, sizes and digests leave this computer.
+    pub async fn preview(client: &Client, spec: &StackSpec, paths: Vec<MountedPath>) -> Result<Self, Failure> {
+        let mut mounts = Vec::new();
+        for path in paths {
+            let source = path.exists.then(|| Source::read(&with_home(&path.path)));
+            let source = source.transpose().map_err(cannot_ship(&path))?;
+            let request = MountRequest {
+                volume: path.volume.clone(),
+                targets: targets(spec, &path.volume),
+                digest: source.as_ref().map(Source::digest),
+                listing: source.as_ref().map(|source| source.listing.clone()),
+            };
+            let stack = [spec.name.as_str()];
+            let preview = match client.call(routes::PREVIEW_MOUNT, &stack, None::<&()>, Some(&request), SLOW).await {
+                Err(ClientError::Refused(body)) if body.code == ErrorCode::NotFound => {
+                    let message = format!("the cluster has an earlier release, which cannot ship `{}`", path.source);
+                    return Err(Failure::new(ExitCode::Failed, message).with_hint("update `stackd` on all hosts first"));
+                }
+                response => response?,
+            };
+            let mount = Previewed { path, source, preview };
+            mount.print_notes();
+            mount.warn_about_replicas(spec);
+            mounts.push(mount);
+        }
+        Ok(Self(mounts))
+    }
+
+    fn hosts(&self) -> impl Iterator<Item = (&str, &MountHost)> {
+        self.0.iter().flat_map(|mount| mount.preview.hosts.iter().map(|host| (mount.path.source.as_str(), host)))
+    }
+
+    fn losses(&self) -> Vec<String> {
+        let loss = |source: &str, TaskPath { task, path }: &TaskPath| {
+            format!(
+                "task {task} has data in a tmpfs at {path}, which ends with this deploy; `{source}` is durable from then on. To keep the data, copy it first: stack exec {task} -- tar -cC {path} . | tar -x --skip-old-files -C {source}"
+            )
+        };
+        let of_host =
+            self.hosts().map(|(source, host)| host.preview.tmpfs_with_data.iter().map(move |path| loss(source, path)));
+        of_host.flatten().collect()
+    }
+
+    fn conflicts(&self) -> Vec<String> {
+        let mut lines = Vec::new();
+        for (source, MountHost { node, preview, problem }) in self.hosts() {
+            lines.extend(
+                problem.iter().map(|problem| format!("conflicts of {source} on {node} are unknown: {problem}")),
+            );
+            lines.extend(preview.conflicts.iter().map(|conflict| conflict_text(source, node, conflict)));
+        }
+        lines
+    }
+
+    /// All warnings about data.
+    pub fn warnings(&self) -> Vec<String> {
+        [self.losses(), self.conflicts()].concat()
+    }
+
+    /// Prints the warnings before anything changes. On a terminal, a loss of data needs a confirmation.
+    pub fn warn(&self) -> Result<(), Failure> {
+        let (losses, conflicts) = (self.losses(), self.conflicts());
+        for warning in losses.iter().chain(conflicts.iter().take(MAX_WARNINGS)) {
+            output::data_warning(warning);
+        }
+        if conflicts.len() > MAX_WARNINGS {
+            output::hint(&format!("`stack plan` lists all {} conflicts", conflicts.len()));
+        }
+        if !losses.is_empty()
+            && std::io::stdin().is_terminal()
+            && !prompt::is_confirmed("Deploy and lose this data?", "")?
+        {
+            return Err(Failure::new(ExitCode::Failed, "nothing was changed"));
+        }
+        Ok(())
+    }
+
+    /// Uploads the files that the cluster lacks, and names them in the specification.
+    pub async fn upload(&self, client: &Client, spec: &mut StackSpec) -> Result<(), Failure> {
+        for mount in &self.0 {
+            let mut image = None;
+            if let (Some(source), None) = (&mount.source, &mount.preview.stored) {
+                output::story(&format!("shipping {} ({})", mount.path.source, output::bytes(source.bytes())));
+                let layer = unnamed_file()?;
+                let packed = source.pack(&layer).map_err(cannot_ship(&mount.path))?;
+                image = Some(push_packed(client, REPOSITORY, layer, &packed).await?);
+            }
+            mount.pin(spec, image);
+        }
+        Ok(())
+    }
+
+    /// Names the files in the specification of a plan, without an upload. Returns what a deploy would need.
+    pub fn plan(&self, spec: &mut StackSpec) -> Vec<Upload> {
+        let upload = |mount: &Previewed| {
+            // New files have no image yet. Any other digest makes the plan show a change.
+            mount.pin(spec, mount.source.as_ref().map(Source::digest));
+            let source = mount.source.as_ref()?;
+            let entries = source.listing.iter().filter(|(path, _)| !path.is_empty() && *path != SINGLE_FILE);
+            let name = |(path, entry): (&String, &Entry)| {
+                format!("{path}{}", if matches!(entry, Entry::Directory { .. }) { "/" } else { "" })
+            };
+            Some(Upload {
+                kind: "mount".to_owned(),
+                source: mount.path.source.clone(),
+                bytes: Some(source.bytes()),
+                files: entries.map(name).collect(),
+                stored: mount.preview.stored.is_some(),
+            })
+        };
+        self.0.iter().filter_map(upload).collect()
+    }
+}
+
+impl Previewed {
+    fn print_notes(&self) {
+        let name = &self.path.source;
+        let Some(source) = &self.source else {
+            if self.preview.stored.as_ref().is_some_and(|files| !files.placeholder) {
+                output::note(&format!("{name} does not exist here, so it keeps the files of the last deploy"));
+            }
+            return;
+        };
+        for entry in &source.skipped {
+            output::note(&format!("{} is a socket, FIFO or device, and is not shipped", shown(name, entry)));
+        }
+        for entry in source.escaping_links().take(MAX_WARNINGS) {
+            output::note(&format!(
+                "{} is a symbolic link out of {name}: its target is not shipped",
+                shown(name, entry)
+            ));
+        }
+    }
+
+    /// The loader gives this warning for a missing directory. It does not know that an existing one is empty.
+    fn warn_about_replicas(&self, spec: &StackSpec) {
+        let is_for_data = self.source.as_ref().is_some_and(Source::is_placeholder);
+        for (name, target) in targets(spec, &self.path.volume).into_iter().filter(|_| is_for_data) {
+            let Some(service) = spec.services.get(&name) else { continue };
+            let writes = service.container.mounts.iter().any(|mount| mount.target == target && !mount.read_only);
+            if writes && service.mode.slots() > Some(1) && service.placement.constraints.is_empty() {
+                output::data_warning(&format!(
+                    "the replicas of `{name}` do not share {}: each host has its own data (`stack explain E0909`)",
+                    self.path.source
+                ));
+            }
+        }
+    }
+
+    /// `image`: of the files, unless the cluster has them.
+    fn pin(&self, spec: &mut StackSpec, image: Option<Digest>) {
+        let new = || {
+            let source = self.source.as_ref()?;
+            Some(ShippedFiles { listing: source.digest(), image: image?, placeholder: source.is_placeholder() })
+        };
+        let files = self.preview.stored.clone().or_else(new).map_or(Shipment::Missing, Shipment::Uploaded);
+        for service in spec.services.values_mut() {
+            if let Some(mount) = service.container.relative_mounts.get_mut(&self.path.volume) {
+                mount.files = files.clone();
+            }
+        }
+    }
+}

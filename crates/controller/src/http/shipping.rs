@@ -1,0 +1,147 @@
+//! Relative mounts: their preview, and the checks that keep a deploy from detaching their data.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::Json;
+use axum::extract::State;
+use futures::future::join_all;
+use stack_api::shipping::{HostMountPreview, HostMountRequest, MountHost, MountPreview, MountRequest, TaskPath};
+use stack_api::{ErrorCode, routes};
+use stack_model::node::SHIPS_FILES;
+use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
+use stack_model::spec::MountSource;
+use stack_model::{ContainerSpec, NodeId, Readiness, ServiceKey, StackName, StackSpec};
+use stack_planner::{State as ClusterState, volumes};
+
+use super::extract::{Body, Named, RequestId};
+use super::sharing::is_available;
+use super::volumes::ask_with;
+use super::{Context, Failure};
+
+/// A host may have to read all shipped files.
+pub(super) const HOST_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Any host may get a task with a relative mount, and one of an earlier release could not read it.
+pub(super) fn require_protocol(state: &ClusterState) -> Result<(), Failure> {
+    let Some(old) = state.nodes.values().find(|node| node.description.protocol < SHIPS_FILES) else { return Ok(()) };
+    let message = format!("{} has an earlier release, which cannot ship the files of relative mounts", old.name);
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on all hosts first"))
+}
+
+/// Pure. Files of the stack that need no upload.
+fn stored(state: &ClusterState, name: &StackName, request: &MountRequest) -> Option<ShippedFiles> {
+    let stack = state.stacks.get(name).filter(|stack| !stack.removing)?;
+    let mut mounts = stack.spec.relative_mounts().filter(|(key, _)| **key == request.volume);
+    let is_current = |files: &&ShippedFiles| request.digest.as_ref().is_none_or(|digest| files.listing == *digest);
+    // After the loss of their hosts the client uploads them again.
+    let is_kept = |files: &&ShippedFiles| {
+        request.digest.is_none()
+            || state.images.manifests.contains_key(&files.image) && is_available(state, &files.image)
+    };
+    mounts.find_map(|(_, mount)| mount.shipped().filter(is_current).filter(is_kept)).cloned()
+}
+
+fn has_tmpfs(container: &ContainerSpec, target: &str) -> bool {
+    container.mounts.iter().any(|mount| mount.target == target && matches!(mount.source, MountSource::Tmpfs { .. }))
+}
+
+pub(super) async fn preview(
+    State(context): State<Context>,
+    Named(name): Named<StackName>,
+    RequestId(request_id): RequestId,
+    Body(request): Body<MountRequest>,
+) -> Result<Json<MountPreview>, Failure> {
+    context.store.read_barrier().await?;
+    let state = context.store.state();
+    require_protocol(&state)?;
+    let volume = format!("{name}_{}", request.volume);
+    let homes = state.volumes.get(&volume).map(volumes::VolumeHome::nodes).unwrap_or_default();
+    let users = volumes::tasks(&state, &volume).map(|task| task.node);
+    let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.readiness == Readiness::Ready);
+    let with_volume = homes.into_iter().chain(users.filter(is_up)).filter(|_| request.listing.is_some());
+    let mut hosts: BTreeMap<NodeId, Vec<TaskPath>> = with_volume.map(|node| (node, Vec::new())).collect();
+    for (service, path) in &request.targets {
+        let key = ServiceKey { stack: name.clone(), service: service.clone() };
+        for task in state.tasks_of(&key).filter(|task| task.is_active() && has_tmpfs(&task.spec.container, path)) {
+            hosts.entry(task.node).or_default().push(TaskPath { task: task.id, path: path.clone() });
+        }
+    }
+    let path = routes::fill(routes::HOST_VOLUME_PREVIEW.path, &[&volume]);
+    let hosts = hosts.into_iter().filter_map(|(node, tmpfs)| Some((state.nodes.get(&node)?, tmpfs)));
+    let questions = hosts.map(|(node, tmpfs)| {
+        let body = HostMountRequest { listing: request.listing.clone(), tmpfs };
+        let (context, route, request_id) = (&context, (http::Method::POST, path.as_str()), &request_id);
+        async move {
+            let response = match node.readiness {
+                Readiness::Ready => ask_with(context, node, route, Some(&body), request_id, HOST_TIMEOUT).await,
+                Readiness::Down => Err(Failure::new(ErrorCode::Unavailable, "it is down")),
+            };
+            let problem = response.as_ref().err().map(|failure| failure.0.message.clone());
+            let preview = response.unwrap_or(HostMountPreview { conflicts: Vec::new(), tmpfs_with_data: body.tmpfs });
+            MountHost { node: node.name.clone(), preview, problem }
+        }
+    });
+    Ok(Json(MountPreview { stored: stored(&state, &name, &request), hosts: join_all(questions).await }))
+}
+
+fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a String> {
+    match &container.mounts.iter().find(|mount| mount.target == target)?.source {
+        MountSource::Volume { name, .. } => name.as_ref(),
+        MountSource::Bind { .. } | MountSource::Image { .. } | MountSource::Tmpfs { .. } => None,
+    }
+}
+
+/// Pure. Refuses a deploy that would detach the data of an unchanged relative mount. Returns warnings about data that an edit of the
+/// stack file detaches.
+pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String>, Failure> {
+    let refuse = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
+    if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
+        return refuse(format!("the files of `{}` were not uploaded", mount.source), "deploy with `stack deploy`");
+    }
+    let Some(old) = state.stacks.get(&spec.name).map(|stack| &stack.spec) else { return Ok(Vec::new()) };
+    let full_name = |spec: &StackSpec, key: &String| {
+        spec.volumes.get(key).and_then(|volume| volume.name.clone()).unwrap_or_else(|| format!("{}_{key}", spec.name))
+    };
+    let keys: BTreeMap<&String, &String> = spec.relative_mounts().map(|(key, mount)| (&mount.source, key)).collect();
+    for (key, RelativeMount { source, .. }) in old.relative_mounts() {
+        let volume = full_name(old, key);
+        if let Some(new) = keys.get(source).filter(|new| **new != key && state.volumes.contains_key(&volume)) {
+            return refuse(
+                format!(
+                    "the data of `{source}` is in volume {volume}, and this file gives it {}",
+                    full_name(spec, new)
+                ),
+                &format!(
+                    "a volume, config or path with a similar name was added, removed or moved: undo that, or mount a volume with `name: {volume}` in place of `{source}`"
+                ),
+            );
+        }
+    }
+    let mut warnings = Vec::new();
+    for (name, service) in &spec.services {
+        let Some(before) = old.services.get(name).map(|service| &service.container) else { continue };
+        let after = &service.container;
+        for target in before.mounts.iter().map(|mount| &mount.target) {
+            let Some(key) = volume_at(before, target) else { continue };
+            let (volume, new) = (full_name(old, key), volume_at(after, target));
+            let was_relative = before.relative_mounts.contains_key(key);
+            let is_relative = new.is_some_and(|new| after.relative_mounts.contains_key(new));
+            let mut mounted = after.mounts.iter().filter_map(|mount| volume_at(after, &mount.target));
+            let stays = mounted.any(|key| full_name(spec, key) == volume);
+            if stays || !(was_relative || is_relative) || !state.volumes.contains_key(&volume) {
+                continue;
+            }
+            let is_below =
+                |config: &stack_model::FileReference| std::path::Path::new(&config.target).starts_with(target);
+            if has_tmpfs(after, target) && after.configs.iter().any(is_below) {
+                return refuse(
+                    format!("`{name}` would get a tmpfs at {target} in place of its data in volume {volume}"),
+                    "an earlier release of `stack` made this version of the stack: deploy its files with the current one",
+                );
+            }
+            warnings.push(format!("`{name}` no longer sees its data at {target}. The data stays in volume {volume}"));
+        }
+    }
+    Ok(warnings)
+}

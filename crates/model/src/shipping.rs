@@ -1,0 +1,123 @@
+//! Pure. Relative mounts (`./data:/data`), and the files that a client ships for them.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+use stack_oci::Digest;
+
+/// The repository with the images of shipped files. It has no tags, and the registry does not serve it.
+pub const REPOSITORY: &str = "stack.internal/files";
+/// A mount of a single file is a directory with one file of this name.
+pub const SINGLE_FILE: &str = ".stack-file";
+/// The most entries of one mount.
+pub const MAX_ENTRIES: usize = 100_000;
+/// The most bytes of a request with a listing.
+pub const MAX_LISTING_BYTES: usize = 64 << 20;
+
+/// A path of the client that a service mounts. A named volume backs it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct RelativeMount {
+    /// Normalised: `./data`, `../conf`, `~/keys`.
+    pub source: String,
+    /// A service of the stack mounts it without `:ro`.
+    pub writable: bool,
+    /// The client's files.
+    pub files: Shipment,
+}
+
+/// The client's files of a relative mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Shipment {
+    /// The path does not exist on the client.
+    Missing,
+    /// The client has not uploaded them yet. Controllers refuse this.
+    Pending,
+    /// They are in the cluster's image store.
+    Uploaded(ShippedFiles),
+}
+
+/// One version of the files of a relative mount.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ShippedFiles {
+    /// The digest of the [`Listing`]. It has no times and owners, so all checkouts of a project agree on it.
+    pub listing: Digest,
+    /// The manifest of the image with the content.
+    pub image: Digest,
+    /// There are only directories and files like `.gitkeep`.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub placeholder: bool,
+}
+
+impl RelativeMount {
+    /// The files, if there are any.
+    #[must_use]
+    pub const fn shipped(&self) -> Option<&ShippedFiles> {
+        match &self.files {
+            Shipment::Uploaded(files) => Some(files),
+            Shipment::Missing | Shipment::Pending => None,
+        }
+    }
+
+    /// A writable directory with nothing to read exists for data, so it binds its task from the start. Other mounts bind it once
+    /// a host reports a write.
+    #[must_use]
+    pub fn is_for_data(&self) -> bool {
+        self.writable && self.shipped().is_none_or(|files| files.placeholder)
+    }
+}
+
+/// The entries of a directory at any depth, by relative path. The empty path is the directory itself.
+pub type Listing = BTreeMap<String, Entry>;
+
+/// One entry of a [`Listing`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Entry {
+    /// A directory.
+    Directory {
+        /// Permissions, with the sticky and setgid bits.
+        mode: u32,
+    },
+    /// A regular file.
+    File {
+        /// Permissions.
+        mode: u32,
+        /// In bytes.
+        size: u64,
+        /// Of the content.
+        digest: Digest,
+    },
+    /// A symbolic link.
+    Symlink {
+        /// As it is written; never resolved outside of a container.
+        target: String,
+    },
+    /// Found in a volume, and different from all shipped versions. Clients never send it.
+    Other,
+}
+
+/// A change of shipped files that a host does not apply, because it would damage a container's data.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Conflict {
+    /// As in the [`Listing`].
+    pub path: String,
+    /// The cause.
+    pub kind: ConflictKind,
+}
+
+/// The cause of a [`Conflict`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ConflictKind {
+    /// The client changed or removed a file that a container has changed.
+    Modified,
+    /// The client added a file where a container has created another one.
+    Created,
+    /// The directory holds a database, whose files are only consistent together.
+    Database,
+    /// The mount is a file on one side and a directory on the other.
+    Type,
+}

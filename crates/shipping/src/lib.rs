@@ -1,0 +1,73 @@
+//! The files of relative mounts, from the client's disk into a volume.
+//!
+//! The client lists a path ([`Source`]) and packs it as an image. A host compares three listings: the last shipped one, the new
+//! one, and the content of the volume. It applies only changes that lose nothing that a container wrote ([`VolumeFiles`]).
+
+mod apply;
+mod beneath;
+mod image;
+mod merge;
+mod scan;
+mod source;
+mod volume;
+
+pub use image::{FILES, PackedImage, Unpacked};
+pub use source::{Source, SourceError};
+pub use volume::{Mountpoint, VolumeFiles};
+
+use std::io::{self, Read, Write};
+
+use stack_model::{Digest, Hasher};
+
+/// Computes the digest of the bytes that pass through it.
+struct Hashing<T> {
+    inner: T,
+    hasher: Hasher,
+}
+
+impl<T> Hashing<T> {
+    fn new(inner: T) -> Self {
+        Self { inner, hasher: Hasher::new() }
+    }
+}
+
+impl<W: Write> Write for Hashing<W> {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let count = self.inner.write(bytes)?;
+        self.hasher.update(&bytes[..count]);
+        Ok(count)
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        self.inner.flush()
+    }
+}
+
+impl<R: Read> Read for Hashing<R> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        let count = self.inner.read(buffer)?;
+        self.hasher.update(&buffer[..count]);
+        Ok(count)
+    }
+}
+
+/// The digest and the length of a stream.
+fn hash(mut content: impl Read) -> io::Result<(Digest, u64)> {
+    let mut sink = Hashing::new(io::sink());
+    let size = io::copy(&mut content, &mut sink)?;
+    Ok((sink.hasher.finish(), size))
+}
+
+fn join(directory: &str, name: &str) -> String {
+    if directory.is_empty() { name.to_owned() } else { format!("{directory}/{name}") }
+}
+
+/// The directory and the name of a path of a listing.
+fn split(path: &str) -> (&str, &str) {
+    path.rsplit_once('/').unwrap_or(("", path))
+}
+
+/// The directories above a path of a listing, the innermost first.
+fn ancestors(path: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(path), |path| (!path.is_empty()).then(|| split(path).0)).skip(1)
+}

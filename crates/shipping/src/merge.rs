@@ -1,0 +1,137 @@
+//! Pure. The three-way merge of shipped files with the content of a volume.
+//!
+//! Invariant: an entry is replaced or removed only if it still has the content that was shipped.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_model::shipping::{Conflict, ConflictKind, Entry, Listing, SINGLE_FILE};
+
+use crate::{ancestors, split};
+
+/// Files that mark the data directory of PostgreSQL, MySQL or MariaDB, MongoDB, and Redis. A developer's own database is often
+/// in the same `./data`, and one of its files among those of production would corrupt that.
+const DATABASE_MARKERS: [&str; 4] = ["PG_VERSION", "ibdata1", "WiredTiger", "appendonly.aof.manifest"];
+
+pub(crate) fn is_database_marker(name: &str) -> bool {
+    DATABASE_MARKERS.contains(&name)
+}
+
+/// The changes to a volume.
+#[derive(Debug, Default)]
+pub(crate) struct Merge {
+    /// Removed first, in reverse order.
+    pub remove: BTreeSet<String>,
+    /// Created, or replaced by a rename.
+    pub write: Listing,
+    pub chmod: BTreeMap<String, u32>,
+    pub conflicts: Vec<Conflict>,
+    /// The base of the next merge. It keeps the old entry of a conflict, so that is reported until it is resolved.
+    pub base: Listing,
+}
+
+/// Owners and modes are no data: entrypoints set them at each start.
+fn same_content(one: Option<&Entry>, other: Option<&Entry>) -> bool {
+    match (one, other) {
+        (None, None) | (Some(Entry::Directory { .. }), Some(Entry::Directory { .. })) => true,
+        (Some(Entry::File { digest: one, .. }), Some(Entry::File { digest: other, .. })) => one == other,
+        (Some(Entry::Symlink { target: one }), Some(Entry::Symlink { target: other })) => one == other,
+        _ => false,
+    }
+}
+
+fn mode(entry: Option<&Entry>) -> Option<u32> {
+    match entry? {
+        Entry::Directory { mode } | Entry::File { mode, .. } => Some(*mode),
+        Entry::Symlink { .. } | Entry::Other => None,
+    }
+}
+
+const fn is_directory(entry: Option<&Entry>) -> bool {
+    matches!(entry, Some(Entry::Directory { .. }))
+}
+
+/// The entries that a container created or changed.
+fn data<'a>(base: &'a Listing, found: &'a Listing) -> impl Iterator<Item = &'a str> {
+    let changed = found.iter().filter(|(path, entry)| !path.is_empty() && !same_content(base.get(*path), Some(entry)));
+    changed.map(|(path, _)| path.as_str())
+}
+
+/// Whether a container created, changed or removed anything.
+pub(crate) fn is_written(base: &Listing, found: &Listing) -> bool {
+    data(base, found).next().is_some() || base.keys().any(|path| !found.contains_key(path))
+}
+
+/// `base` was shipped last, `desired` is shipped now, and `found` is in the volume.
+pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing) -> Merge {
+    let mut merge = Merge { base: base.clone(), ..Merge::default() };
+    let with_data: BTreeSet<&str> = data(base, found).flat_map(ancestors).collect();
+    if with_data.contains("") && found.contains_key(SINGLE_FILE) != desired.contains_key(SINGLE_FILE) {
+        merge.conflict("", ConflictKind::Type);
+        return merge;
+    }
+    let markers = found.keys().map(|path| split(path)).filter(|(_, name)| is_database_marker(name));
+    let databases: BTreeSet<&str> = markers.map(|(path, _)| path).filter(|path| with_data.contains(path)).collect();
+    // Nothing changes below these.
+    let mut blocked: BTreeSet<&str> = BTreeSet::new();
+    for path in base.keys().chain(desired.keys()).collect::<BTreeSet<_>>() {
+        let (old, new, present) = (base.get(path), desired.get(path), found.get(path));
+        if old == new || ancestors(path).any(|above| blocked.contains(above)) {
+            continue;
+        }
+        let is_replaced = |above: &&str| {
+            found.contains_key(*above) && !is_directory(found.get(*above)) && !merge.write.contains_key(*above)
+        };
+        let obstacle = if same_content(present, new) {
+            if let Some(desired) = mode(new).filter(|_| mode(present) == mode(old)) {
+                merge.chmod.insert(path.clone(), desired);
+            }
+            None
+        } else if same_content(old, new) {
+            None
+        } else if let Some(database) = ancestors(path).filter(|above| databases.contains(above)).last() {
+            Some((database, ConflictKind::Database))
+        } else if let Some(above) = ancestors(path).find(is_replaced) {
+            Some((above, ConflictKind::Modified))
+        } else if present.is_some() && !same_content(present, old) {
+            Some((path.as_str(), if old.is_some() { ConflictKind::Modified } else { ConflictKind::Created }))
+        } else if with_data.contains(path.as_str()) {
+            // A directory with data stays. That is a conflict only if something else should take its place.
+            new.map(|_| (path.as_str(), ConflictKind::Modified))
+        } else {
+            merge.replace(path, old, desired, found);
+            None
+        };
+        if let Some((at, kind)) = obstacle {
+            merge.conflict(at, kind);
+            blocked.insert(at);
+        } else if let Some(new) = new {
+            merge.base.insert(path.clone(), new.clone());
+        }
+    }
+    // An entry that is no longer shipped, and stays, belongs to the container from now on.
+    merge.base.retain(|path, _| desired.contains_key(path));
+    merge
+}
+
+impl Merge {
+    fn conflict(&mut self, path: &str, kind: ConflictKind) {
+        self.conflicts.push(Conflict { path: path.to_owned(), kind });
+    }
+
+    fn replace(&mut self, path: &str, old: Option<&Entry>, desired: &Listing, found: &Listing) {
+        let (new, present) = (desired.get(path), found.get(path));
+        if present.is_some() && (new.is_none() || is_directory(present) || is_directory(new)) {
+            self.remove.insert(path.to_owned());
+        }
+        let Some(mut entry) = new.cloned() else { return };
+        if let (Entry::File { mode: desired, .. }, Some(Entry::File { mode: own, .. })) = (&mut entry, present)
+            && Some(*own) != mode(old)
+        {
+            *desired = *own;
+        }
+        self.write.insert(path.to_owned(), entry);
+        for above in ancestors(path).filter(|above| !found.contains_key(*above)) {
+            self.write.extend(desired.get(above).map(|entry| (above.to_owned(), entry.clone())));
+        }
+    }
+}

@@ -1,0 +1,222 @@
+//! A volume with shipped files, and its record.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File, Permissions};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::path::PathBuf;
+
+use serde::{Deserialize, Serialize};
+use stack_model::Digest;
+use stack_model::shipping::{Conflict, Entry, Listing, SINGLE_FILE};
+
+use crate::ancestors;
+use crate::apply::{Place, Update, make_directory};
+use crate::image::Unpacked;
+use crate::merge::{is_written, merge};
+use crate::scan::{DigestCache, Scan, Scanner, Stamp};
+
+/// Stored beside the data, and part of its backups and moves.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+struct Record {
+    /// The digest of the listing that was applied last.
+    version: Option<Digest>,
+    /// The shipped version of each entry.
+    base: Listing,
+    /// The listing of an update that has begun.
+    pending: Listing,
+    has_conflicts: bool,
+    /// Never reset: the volume is data from the first write on.
+    written: bool,
+    mountpoints: BTreeSet<String>,
+}
+
+/// The target of another mount within the volume.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Mountpoint {
+    /// Relative to the volume.
+    pub path: String,
+    /// Otherwise a directory.
+    pub is_file: bool,
+}
+
+/// The shipped files of one volume. All methods block, and the caller serialises them.
+#[derive(Debug)]
+pub struct VolumeFiles {
+    data: PathBuf,
+    record_path: PathBuf,
+    record: Record,
+    /// Of the file that `record` was read from. A restore or removal of the volume replaces that file.
+    loaded: Option<Stamp>,
+    digests: DigestCache,
+}
+
+impl VolumeFiles {
+    /// `data`: the directory that containers mount. `record`: a file outside of it. Neither has to exist yet.
+    #[must_use]
+    pub fn new(data: PathBuf, record: PathBuf) -> Self {
+        Self { data, record_path: record, record: Record::default(), loaded: None, digests: DigestCache::new() }
+    }
+
+    fn load(&mut self) -> io::Result<()> {
+        let stamp = match fs::metadata(&self.record_path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+            metadata => Some(Stamp::of(&metadata?)),
+        };
+        if stamp.is_none() {
+            self.record = Record::default();
+        } else if stamp != self.loaded {
+            // Without a readable record every file counts as a container's, so nothing is lost.
+            self.record = serde_json::from_slice(&fs::read(&self.record_path)?).unwrap_or_default();
+        }
+        self.loaded = stamp;
+        Ok(())
+    }
+
+    fn save(&mut self) -> io::Result<()> {
+        self.loaded = None;
+        let temporary = self.record_path.with_extension("new");
+        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
+        file.write_all(&serde_json::to_vec(&self.record)?)?;
+        file.sync_all()?;
+        fs::rename(&temporary, &self.record_path)?;
+        self.record_path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+    }
+
+    fn scan(&mut self, root: &File, desired: &Listing) -> io::Result<Scan> {
+        let Record { base, mountpoints, .. } = &self.record;
+        let mut scan = Scanner { root, known: [base, desired], mountpoints, cache: &self.digests }.scan()?;
+        self.digests = std::mem::take(&mut scan.digests);
+        Ok(scan)
+    }
+
+    /// Opens the data. The part of an interrupted update that took effect counts as shipped.
+    fn open(&mut self) -> io::Result<File> {
+        self.load()?;
+        let root = File::open(&self.data)?;
+        if !self.record.pending.is_empty() {
+            let pending = self.record.pending.clone();
+            let found = self.scan(&root, &pending)?.found;
+            let base = &mut self.record.base;
+            base.retain(|path, entry| found.contains_key(path) || pending.get(path) == Some(entry));
+            base.extend(pending.into_iter().filter(|(path, entry)| found.get(path) == Some(entry)));
+            self.record.pending.clear();
+        }
+        Ok(root)
+    }
+
+    /// Whether this version was applied last. `completely`: and without a conflict.
+    ///
+    /// # Errors
+    /// The record cannot be read.
+    pub fn has_version(&mut self, version: &Digest, completely: bool) -> io::Result<bool> {
+        self.load()?;
+        Ok(self.record.version.as_ref() == Some(version) && !(completely && self.record.has_conflicts))
+    }
+
+    /// Whether the volume stands for a mount of a single file.
+    #[must_use]
+    pub fn is_single_file(&self) -> bool {
+        fs::symlink_metadata(self.data.join(SINGLE_FILE)).is_ok_and(|metadata| metadata.is_file())
+    }
+
+    /// Whether a container has ever created, changed or removed anything. Otherwise the volume can be made again on any host.
+    ///
+    /// # Errors
+    /// The volume cannot be read, or changes during the scan.
+    pub fn is_written(&mut self) -> io::Result<bool> {
+        let root = self.open()?;
+        if !self.record.written {
+            let found = self.scan(&root, &Listing::new())?.found;
+            if is_written(&self.record.base, &found) {
+                self.mark_written()?;
+            }
+        }
+        Ok(self.record.written)
+    }
+
+    /// Counts the volume as data from now on.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub fn mark_written(&mut self) -> io::Result<()> {
+        self.load()?;
+        if std::mem::replace(&mut self.record.written, true) { Ok(()) } else { self.save() }
+    }
+
+    /// The conflicts that an update would have. Changes nothing.
+    ///
+    /// # Errors
+    /// The volume cannot be read.
+    pub fn conflicts(&mut self, desired: &Listing) -> io::Result<Vec<Conflict>> {
+        let root = self.open()?;
+        let found = self.scan(&root, desired)?.found;
+        Ok(merge(&self.record.base, desired, &found).conflicts)
+    }
+
+    /// Applies a version of the files. `owner`: user and group of a new volume. `in_use`: a running container has the volume.
+    ///
+    /// # Errors
+    /// The file system refuses, or a container writes to a file meanwhile. Another attempt continues the update.
+    pub fn update(
+        &mut self,
+        version: &Digest,
+        files: &Unpacked,
+        owner: (u32, u32),
+        in_use: bool,
+    ) -> io::Result<Vec<Conflict>> {
+        let root = self.open()?;
+        let scan = self.scan(&root, &files.listing)?;
+        let has_data = is_written(&self.record.base, &scan.found);
+        if let Some(Entry::Directory { mode }) = files.listing.get("")
+            && self.record.base.is_empty()
+            && !has_data
+            && !in_use
+        {
+            fchown(&root, Some(owner.0), Some(owner.1))?;
+            root.set_permissions(Permissions::from_mode(*mode))?;
+        }
+        let merge = merge(&self.record.base, &files.listing, &scan.found);
+        self.record.written |= has_data;
+        self.record.version = None;
+        self.record.pending = merge.base.clone();
+        self.record.pending.extend(merge.write.clone());
+        self.save()?;
+        Update { root: &root, source: &files.files, scan: &scan, merge: &merge, in_use }.apply()?;
+        self.record.version = Some(version.clone());
+        self.record.pending.clear();
+        self.record.has_conflicts = !merge.conflicts.is_empty();
+        self.record.base = merge.base;
+        self.save()?;
+        Ok(merge.conflicts)
+    }
+
+    /// Creates the targets of nested mounts. The runtime cannot do that in a read-only mount, and they must not count as data.
+    ///
+    /// # Errors
+    /// The file system refuses.
+    pub fn make_mountpoints(&mut self, mountpoints: &[Mountpoint]) -> io::Result<()> {
+        let root = self.open()?;
+        for Mountpoint { path, is_file } in mountpoints {
+            let chain: Vec<&str> = std::iter::once(path.as_str()).chain(ancestors(path)).collect();
+            for part in chain.into_iter().rev().skip(1) {
+                let place = Place::of(&root, part)?;
+                match place.metadata()? {
+                    Some(metadata) if metadata.is_dir() => continue,
+                    // Only the runtime can resolve a link, within the container.
+                    Some(_) => break,
+                    None => {}
+                }
+                self.record.mountpoints.insert(part.to_owned());
+                self.save()?;
+                if *is_file && part == path {
+                    place.create_file()?;
+                } else {
+                    make_directory(&root, part, 0o755)?;
+                }
+            }
+        }
+        Ok(())
+    }
+}
