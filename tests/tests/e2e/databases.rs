@@ -8,10 +8,10 @@ use stack_testkit::namespaced::NamespacedCluster;
 
 use crate::cluster;
 
-/// A root file system with PostgreSQL, as an archive. It is made once.
-fn postgresql() -> PathBuf {
+/// A root file system with PostgreSQL, nginx, Python and the wheels of the guestbook, as an archive. It is made once.
+pub fn debian() -> PathBuf {
     let place = Path::new(env!("CARGO_TARGET_TMPDIR"));
-    let archive = place.join("postgresql.tar");
+    let archive = place.join("debian-services.tar");
     if archive.is_file() {
         return archive;
     }
@@ -21,12 +21,17 @@ fn postgresql() -> PathBuf {
         suite=$(sed -n 's/^VERSION_CODENAME=//p' /etc/os-release)
         mirror=$(apt-get indextargets --format '$(CODENAME) $(COMPONENT) $(SITE)' 'Created-By: Packages' |
             awk -v suite="$suite" '$1 == suite && $2 == "main" { print $3; exit }')
-        debootstrap --variant=minbase --include=postgresql "$suite" "$1" "$mirror" >"$1.log" 2>&1 || { tail "$1.log"; exit 1; }
+        debootstrap --variant=minbase --include=postgresql,nginx,python3-pip "$suite" "$1" "$mirror" >"$1.log" 2>&1 || { tail "$1.log"; exit 1; }
         rm -rf "$1"/var/cache/apt/archives/*.deb "$1"/var/lib/apt/lists/* "$1"/usr/share/{doc,locale,man} "$1"/var/lib/postgresql/*
+        # LLVM is a third of the size, and only large queries need it.
+        rm -rf "$1"/usr/lib/*/lib{LLVM,z3}* "$1"/usr/lib/postgresql/*/lib/{bitcode,llvmjit*}
+        python3 -m pip download --quiet --dest "$1/wheels" --requirement "$2" 2>&1
         mkdir "$1/var/lib/postgresql/data" && chown --reference="$1/var/lib/postgresql" "$1/var/lib/postgresql/data"
         ln -s "$(cd "$1" && echo usr/lib/postgresql/*/bin)" "$1/pg"
         tar -C "$1" --one-file-system --exclude=./dev/* -cf "$1.tar" ."#;
-    let output = Command::new("bash").args(["-euo", "pipefail", "-c", script, "make"]).arg(&root).output();
+    let requirements = concat!(env!("CARGO_MANIFEST_DIR"), "/../examples/guestbook/web/requirements.txt");
+    let output =
+        Command::new("bash").args(["-euo", "pipefail", "-c", script, "make"]).arg(&root).arg(requirements).output();
     let output = output.expect("bash runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stdout));
     std::fs::rename(root.with_extension("tar"), &archive).expect("the archive");
@@ -102,7 +107,7 @@ fn home(cluster: &NamespacedCluster) -> String {
 
 #[test]
 fn a_database_keeps_every_acknowledged_row() {
-    let archive = postgresql();
+    let archive = debian();
     let cluster = cluster(3, 3, &[]);
     cluster.stack_ok(&["node", "label", "node3", "writer=yes"]);
     let path = archive.to_str().expect("UTF-8");
