@@ -7,12 +7,12 @@ export CARGO
 PREFIX ?= /usr/local
 # What the build and the tests need of Debian. Nothing of it is needed on a host that only runs stack.
 BUILD_PACKAGES := gcc libc6-dev make
-TEST_PACKAGES := $(BUILD_PACKAGES) busybox-static faketime git runc docker-registry skopeo apache2-utils nftables iproute2 curl jq python3 python3-pip \
+TEST_PACKAGES := $(BUILD_PACKAGES) busybox-static faketime git runc docker-registry skopeo apache2-utils nftables iptables iproute2 curl jq python3 python3-pip \
 	qemu-system-x86 debootstrap e2fsprogs erofs-utils xz-utils checkpolicy openssh-client openssl
 DIST_PACKAGES := $(BUILD_PACKAGES) git python3 dpkg-dev rpm xz-utils
 BENCH_PACKAGES := busybox-static iproute2 curl jq dnsmasq-base docker-registry
 
-.PHONY: all build static install dist test-release demo test test-update bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks profile fix lint packages test-packages
+.PHONY: all build static install dist test-release demo test test-update differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks profile fix lint packages test-packages
 
 all: build
 
@@ -59,6 +59,15 @@ test: test-packages
 # A cluster of the first release, updated host by host.
 test-update: test-packages
 	@scripts/test-update
+
+# Generated cases for stackd and a real dockerd: `make differential KIND=builds SEEDS=500 COUNT=1000`.
+KIND ?= all
+SEEDS ?= 1
+COUNT ?= 100
+differential: test-packages
+	$(CARGO) build -p stack-differential $(if $(STACK_PROGRAMS),,-p stackd -p stack-shim)
+	@$(SUDO) target/debug/stack-differential --programs "$(or $(STACK_PROGRAMS),target/debug)" \
+		--kind $(KIND) --seeds $(SEEDS) --count $(COUNT) $(OPTIONS)
 
 # Where dockerd is installed, the same work is given to it in the same run.
 bench: bench-hosts bench-images bench-builds bench-swarm bench-networks

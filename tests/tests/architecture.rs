@@ -78,6 +78,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ),
     // For tests only: nothing but tests may use these.
     ("stack-testkit", &["stack-model", "stack-api", "stack-planner", "stack-agent"]),
+    ("stack-differential", &[]),
     ("stack-tests", &[]),
     ("visits", &[]),
 ];

@@ -1,0 +1,25 @@
+//! Pure. The list of deliberate differences from Docker. Every other difference is a fault.
+
+use crate::compare::Difference;
+
+struct Deliberate {
+    /// Beginnings of the keys of facts.
+    keys: &'static [&'static str],
+    /// Gets the text of the case, too. Keep it narrow: it hides faults as well.
+    when: fn(&Difference, &str) -> bool,
+    reason: &'static str,
+}
+
+const LIST: &[Deliberate] = &[
+    // Builds. Their keys begin with `build.`, `image.`, `file.`, `run.` and `loaded.`.
+
+    // End of builds.
+
+    // Containers.
+];
+
+/// Why this difference is deliberate, if it is.
+pub fn reason(difference: &Difference, case: &str) -> Option<&'static str> {
+    let has_key = |entry: &&Deliberate| entry.keys.iter().any(|key| difference.key.starts_with(key));
+    LIST.iter().filter(has_key).find(|entry| (entry.when)(difference, case)).map(|entry| entry.reason)
+}
