@@ -1,8 +1,7 @@
 //! Unpacked layers on disk, by the digest of the uncompressed archive (diff id): `layers/<hex>/root` is a lower directory of
 //! overlayfs. A layer is unpacked to a temporary directory, synced and renamed, so every named layer is complete.
 //!
-//! New layers are images (`layer.erofs`) that are mounted on `root` before their first use. Where the host cannot mount them, and in
-//! stores of earlier releases, `root` has the files itself.
+//! `root` has the files itself, or an image (`layer.erofs`) is mounted on it before its first use: see [`LayerForm`].
 
 use std::collections::BTreeSet;
 use std::fs;

@@ -14,11 +14,13 @@ use stack_faults::crash_point;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LayerForm {
-    /// Images where the host can mount them.
+    /// Directories. Only with all layers on one file system does overlayfs give inode numbers that are both stable and
+    /// small enough for 32-bit programs.
     #[default]
-    Automatic,
-    /// Directories.
+    #[serde(alias = "automatic")]
     Directories,
+    /// EROFS images where the host can mount them. They are written faster.
+    Erofs,
 }
 
 /// The mounts of one store.
@@ -44,7 +46,7 @@ impl Mounts {
 
     /// Whether new layers are images. `directory` is where it is tried.
     pub fn makes_images(&self, directory: &Path) -> bool {
-        self.form == LayerForm::Automatic && *self.supported.get_or_init(|| is_supported(directory))
+        self.form == LayerForm::Erofs && *self.supported.get_or_init(|| is_supported(directory))
     }
 
     /// Sets the label of everything that is mounted from now on.

@@ -217,7 +217,7 @@ impl ImageStore {
     /// # Errors
     /// When the directories or records cannot be made or read, or the configuration is wrong.
     pub fn open(root: &Path, config: RegistryConfig) -> Result<Self, OpenError> {
-        Self::open_with(root, config, LayerForm::Automatic)
+        Self::open_with(root, config, LayerForm::default())
     }
 
     /// The same, with a choice of how new layers are kept.

@@ -358,10 +358,25 @@ async fn damage_is_repaired_by_fetching_again() {
     assert!(matches!(store.get("damaged:1"), Err(GetError::Damaged { .. })));
     load(&store, layout.clone()).await.unwrap();
     store.get("damaged:1").unwrap();
-    std::fs::remove_file(loaded[0].layers[0].parent().unwrap().join("image.json")).unwrap();
+    std::fs::remove_file(loaded[0].layers[0].parent().unwrap().join("layer.json")).unwrap();
     assert!(matches!(store.get("damaged:1"), Err(GetError::Damaged { .. })));
     load(&store, layout).await.unwrap();
     assert_eq!(text(&files_of(&store, &store.get("damaged:1").unwrap(), 0).join("bin/run")), "damaged");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn erofs_layers_stay_usable_in_a_store_of_directories() {
+    let root = tempfile::tempdir().unwrap();
+    let before =
+        stack_images::ImageStore::open_with(root.path(), support::quick(), stack_images::LayerForm::Erofs).unwrap();
+    load(&before, oci_layout(&[(&small_image("old"), Some("old:1"))])).await.unwrap();
+    drop(before);
+    let store = store(root.path());
+    let files = files_of(&store, &store.get("old:1").unwrap(), 0);
+    assert!(files.with_file_name("layer.erofs").exists());
+    assert_eq!(text(&files.join("bin/run")), "old");
+    store.remove("old:1", &nobody).await.unwrap();
+    assert_eq!(files_below(&root.path().join("layers")), 0);
 }
 
 #[test]

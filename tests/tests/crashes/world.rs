@@ -45,7 +45,12 @@ impl World {
     /// Moves this thread into a network of its own and starts a daemon there.
     pub fn make(name: &str) -> Self {
         Self::with(name, None, |place| {
-            format!("state_dir = {:?}\nrun_dir = {:?}\n", place.join("state"), place.join("run"))
+            // EROFS layers have more steps to crash in: their mounts.
+            format!(
+                "state_dir = {:?}\nrun_dir = {:?}\nimages.layers = \"erofs\"\n",
+                place.join("state"),
+                place.join("run")
+            )
         })
     }
 

@@ -8,6 +8,8 @@ pub(super) const BLOCK: usize = 4096;
 pub(super) const SUPERBLOCK_AT: usize = 1024;
 /// Inodes are numbered by their place, in this unit.
 pub(super) const SLOT: u64 = 32;
+/// The slot of the root. Not 0: it is the inode number, and readdir(3) skips entries with inode 0.
+pub(super) const ROOT_SLOT: u16 = 2;
 /// Bytes of an inode in its long form, which has the time and 32-bit owners.
 pub(super) const INODE: usize = 64;
 /// The address of a chunk that is a hole.
@@ -46,6 +48,7 @@ impl Superblock {
         put(0, &MAGIC.to_le_bytes());
         put(8, &HAS_CONTENT_TIMES.to_le_bytes());
         put(12, &[BLOCK.ilog2() as u8]);
+        put(14, &ROOT_SLOT.to_le_bytes());
         put(16, &self.inodes.to_le_bytes());
         put(36, &self.blocks.to_le_bytes());
         put(40, &self.first_inode_block.to_le_bytes());

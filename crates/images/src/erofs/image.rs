@@ -5,7 +5,7 @@ use std::io::{self, Read};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 
-use super::format::{self, BLOCK, HOLE, INODE, Inode, Layout, Name, SLOT, Superblock};
+use super::format::{self, BLOCK, HOLE, INODE, Inode, Layout, Name, ROOT_SLOT, SLOT, Superblock};
 use super::tree::{Content, Id, Node, ROOT, Sparse, Tree};
 
 /// How much is written at once: what stays in the processor's cache until it is written.
@@ -219,7 +219,7 @@ impl Plan {
     /// Directories and links get blocks from `next_block` on.
     fn new(tree: &Tree, mut next_block: u32) -> io::Result<Self> {
         let mut plan = Self { places: Vec::new(), slots: vec![NOWHERE; tree.len()] };
-        let mut at = 0u64;
+        let mut at = u64::from(ROOT_SLOT) * SLOT;
         let mut left = vec![ROOT];
         while let Some(id) = left.pop() {
             if plan.slots[id as usize] != NOWHERE {
@@ -288,7 +288,9 @@ fn place(tree: &Tree, id: Id, attributes: usize, next_block: u32) -> Place {
         }
     };
     let rest = (size % BLOCK as u64) as usize;
-    if rest > 0 && INODE + attributes + rest <= BLOCK {
+    // The root cannot move on to the next block: the superblock names its slot.
+    let before = if id == ROOT { usize::from(ROOT_SLOT) * SLOT as usize } else { 0 };
+    if rest > 0 && before + INODE + attributes + rest <= BLOCK {
         Place { layout: Layout::Inline(next_block), size, own_blocks: size / BLOCK as u64, inlined: rest }
     } else {
         Place { layout: Layout::Plain(next_block), size, own_blocks: size.div_ceil(BLOCK as u64), inlined: 0 }

@@ -1,4 +1,7 @@
-//! Mounts images: the file itself from Linux 6.12 on, a loop device before.
+//! Mounts images: through a loop device, or else the file itself (from Linux 6.12 on).
+//!
+//! Both read the image with direct I/O, or the page cache would hold each file twice. Loop devices come first, because
+//! only their files can be opened with `O_DIRECT`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,21 +20,25 @@ const LOOP_ATTEMPTS: usize = 100;
 /// # Errors
 /// When the kernel cannot, or the image is damaged.
 pub(crate) fn mount_image(image: &Path, target: &Path, label: Option<&str>) -> io::Result<()> {
-    match mount_source(image, target, label) {
-        Err(Errno::ENOTBLK) => {
-            // Released with the mount, or here if there is none.
-            let (_device, path) = loop_device(image)?;
-            Ok(mount_source(&path, target, label)?)
-        }
-        answer => Ok(answer?),
-    }
+    // The device is released with the mount, or here if there is none.
+    let no_device = match loop_device(image) {
+        Ok((_device, path)) => return Ok(mount_source(&path, target, label, None)?),
+        Err(error) => error,
+    };
+    let mounted = match mount_source(image, target, label, Some("directio")) {
+        // The option is younger than mounts of files.
+        Err(Errno::EINVAL) => mount_source(image, target, label, None),
+        result => result,
+    };
+    mounted.map_err(|errno| if errno == Errno::ENOTBLK { no_device } else { errno.into() })
 }
 
-fn mount_source(source: &Path, target: &Path, label: Option<&str>) -> nix::Result<()> {
+fn mount_source(source: &Path, target: &Path, label: Option<&str>, option: Option<&str>) -> nix::Result<()> {
     // Categories are separated by commas.
-    let options = label.map(|label| format!("context=\"{label}\""));
+    let context = label.map(|label| format!("context=\"{label}\""));
+    let options = context.as_deref().into_iter().chain(option).collect::<Vec<_>>().join(",");
     let flags = MsFlags::MS_RDONLY | MsFlags::MS_NODEV | MsFlags::MS_NOSUID;
-    mount(Some(source), target, Some("erofs"), flags, options.as_deref())
+    mount(Some(source), target, Some("erofs"), flags, Some(options.as_str()))
 }
 
 /// `struct loop_config` of <linux/loop.h>, with `struct loop_info64` in it.
@@ -51,10 +58,11 @@ struct LoopConfig {
 
 /// A loop device that ends with its last user.
 fn loop_device(image: &Path) -> io::Result<(File, PathBuf)> {
-    /// `LOOP_CTL_GET_FREE`, `LOOP_CONFIGURE`, and `LO_FLAGS_READ_ONLY` with `LO_FLAGS_AUTOCLEAR`.
+    /// `LOOP_CTL_GET_FREE`, `LOOP_CONFIGURE`, and `LO_FLAGS_READ_ONLY` with `LO_FLAGS_AUTOCLEAR` and
+    /// `LO_FLAGS_DIRECT_IO`, which the kernel drops if the file system cannot do it.
     const GET_FREE: u32 = 0x4C82;
     const CONFIGURE: u32 = 0x4C0A;
-    const FLAGS: u32 = 1 | 4;
+    const FLAGS: u32 = 1 | 4 | 16;
     let control = OpenOptions::new().read(true).write(true).open("/dev/loop-control")?;
     let file = File::open(image)?;
     for _ in 0..LOOP_ATTEMPTS {
@@ -179,7 +187,7 @@ mod tests {
             // A host without loop devices mounts the file.
             return;
         };
-        mount_source(&path, &root, None).unwrap();
+        mount_source(&path, &root, None, None).unwrap();
         drop(device);
         let size = fs::metadata(root.join("hole")).map(|found| found.len());
         unmount(&root).unwrap();

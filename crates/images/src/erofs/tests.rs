@@ -318,6 +318,25 @@ fn a_changed_byte_is_found() {
 }
 
 #[test]
+fn the_root_has_an_inode_number_whatever_its_size() {
+    // Around the size at which its entries no longer fit behind its inode.
+    for count in [0, 245, 246, 247, 250, 251] {
+        let archive = (0..count).fold(Archive::default(), |archive, name| archive.file(&format!("{name:04}"), b""));
+        let (mounted, _) = Mounted::new(&archive.0).unwrap();
+        assert_ne!(fs::metadata(mounted.root()).unwrap().ino(), 0);
+        assert_eq!(fs::read_dir(mounted.root()).unwrap().count(), count);
+    }
+}
+
+#[test]
+fn files_can_be_opened_for_direct_io() {
+    use std::os::unix::fs::OpenOptionsExt as _;
+    let (mounted, _) = Mounted::new(&Archive::default().file("f", &[1; 8192]).0).unwrap();
+    let opened = File::options().read(true).custom_flags(libc::O_DIRECT).open(mounted.root().join("f"));
+    assert!(opened.is_ok() || !Path::new("/dev/loop-control").exists(), "{opened:?}");
+}
+
+#[test]
 fn a_link_in_place_of_a_directory_has_no_effect_on_others() {
     let archive = Archive::default().directory("d").directory("d/a").symlink("d", "../..").file("a/f", b"");
     compare(&archive).unwrap();
