@@ -188,6 +188,9 @@ pub struct ContainerConfig {
     pub ipc_mode: NamespaceMode,
     /// There is no `/dev/shm`.
     pub without_shm: bool,
+    /// A tmpfs without a mode gets that of the image's directory, as in Docker, instead of 1777.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub tmpfs_inherits_mode: bool,
     /// Whether it has the host's name.
     pub uts_mode: NamespaceMode,
     /// Whether it sees the host's control groups.

@@ -21,7 +21,7 @@ fn namespaces_capabilities_and_paths() {
             ls -A /sys/firmware | wc -l; cat /proc/keys 2>/dev/null | wc -l; \
             echo x 2>/dev/null > /proc/sys/kernel/hostname || echo sys-protected; \
             echo x 2>/dev/null > /proc/sysrq-trigger || echo sysrq-protected; \
-            mkdir /sys/fs/cgroup/x /sys/fs/cgroup/memory/x 2>/dev/null || echo cgroup-protected; ls -d /sys/fs/cgroup/x /sys/fs/cgroup/memory/x 2>/dev/null; \
+            mkdir -p /sys/fs/cgroup/memory/x 2>/dev/null || echo cgroup-protected; \
             mount -t tmpfs x /tmp 2>/dev/null || echo no-mount; unshare -n true 2>/dev/null || echo no-unshare; \
             ls /proc/self/fd | wc -l; ls /dev | tr '\\n' ' '; cat /proc/self/cgroup | grep -c stack-test; \
             mknod /tmp/disk b 254 0 && (head -c1 /tmp/disk 2>/dev/null || echo no-disk); pwd; echo $HOME $PATH";
@@ -49,8 +49,9 @@ fn namespaces_capabilities_and_paths() {
             assert!(lines.contains(&expected), "{expected} in {output}");
         }
         assert!(lines.contains(&"4"), "three streams and the directory itself: {output}");
-        let dev = "console core fd full mqueue null ptmx pts random shm stderr stdin stdout tty urandom zero";
-        assert!(output.replace("console ", "").contains(&dev.replace("console ", "")), "{output}");
+        let dev = "fd full mqueue null ptmx pts random shm stderr stdin stdout tty urandom zero";
+        assert!(output.contains(dev), "{output}");
+        assert_eq!(output.contains("core fd"), std::path::Path::new("/proc/kcore").exists(), "{output}");
     });
 }
 

@@ -38,6 +38,7 @@ pub mod tar_reader;
 pub mod tar_writer;
 mod telling;
 pub mod unpack;
+mod user_namespace;
 
 pub use bundle::{Bundle, Bundled, Statement};
 pub use check::{Checked, Finding, Part};
@@ -56,3 +57,4 @@ pub use stack_oci::{ParseReferenceError, Platform, Reference};
 pub use step_layers::StepLayer;
 pub use store::{GetError, Image, ImageStore, OpenError, PruneScope, RemoveError, Removed, TagError};
 pub use telling::{ChangedImage, ImageEvent, ImageWitness};
+pub use user_namespace::opaque_xattr;

@@ -22,6 +22,7 @@ use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, fchownat, linkat, symlinkat, 
 
 use super::owners::Owners;
 use super::tar_reader::{Entry, Kind, TarError, TarReader};
+use super::user_namespace::{in_user_namespace, opaque_xattr};
 
 /// Starts the name of a marker in a layer's archive (OCI image specification, "Whiteouts").
 pub(crate) const WHITEOUT: &[u8] = b".wh.";
@@ -348,6 +349,13 @@ impl Unpacker {
                 let target = OsStr::from_bytes(&entry.link);
                 self.replacing(entry, parent, name, "make the symbolic link", || symlinkat(target, parent, file_name))?;
                 self.describe_name(entry, parent, name)
+            }
+            // Old base images have nodes in /dev, which no container sees. Docker leaves them out too.
+            Kind::CharacterDevice | Kind::BlockDevice
+                if self.into.is_none() && entry.device != (0, 0) && in_user_namespace() =>
+            {
+                tracing::info!(path = %entry.path.escape_ascii(), "a device node is left out in a user namespace");
+                Ok(())
             }
             Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => {
                 let (flag, device) = match entry.kind {
@@ -739,9 +747,7 @@ fn is_whiteout(parent: &OwnedFd, name: &[u8]) -> bool {
 
 fn set_opaque(directory: &OwnedFd) -> nix::Result<()> {
     // SAFETY: the descriptor is open, the name ends with a zero byte, and the value is one byte long.
-    let answer = unsafe {
-        libc::fsetxattr(directory.as_raw_fd(), c"trusted.overlay.opaque".as_ptr(), b"y".as_ptr().cast(), 1, 0)
-    };
+    let answer = unsafe { libc::fsetxattr(directory.as_raw_fd(), opaque_xattr().as_ptr(), b"y".as_ptr().cast(), 1, 0) };
     Errno::result(answer).map(drop)
 }
 

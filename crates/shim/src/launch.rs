@@ -219,8 +219,22 @@ pub struct Mount {
     /// The attributes are those of the mount itself, and not of what is mounted below its source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub topmost_only: bool,
+    /// A bind mount does not inherit `noexec` from its source.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub executable: bool,
     /// How mounts made later on either side travel.
     pub propagation: Propagation,
+}
+
+impl Mount {
+    /// Where the shim mounts the source for another runtime, if that cannot take it itself: runtimes neither resolve a
+    /// subpath safely nor clear `noexec`. `index` is the position in [`Launch::mounts`].
+    #[must_use]
+    pub fn staged_source(&self, runtime: &OciRuntime, index: usize) -> Option<PathBuf> {
+        let is_staged =
+            matches!(&self.source, MountSource::Bind { subpath, .. } if subpath.is_some() || self.executable);
+        is_staged.then(|| runtime.directory.join(format!("mount-{index}")))
+    }
 }
 
 /// What is mounted.
@@ -260,7 +274,7 @@ pub enum MountSource {
         kind: String,
         /// Shown in /proc/mounts.
         source: String,
-        /// For fsconfig(2); those without a value are flags.
+        /// For fsconfig(2); those without a value are flags. A tmpfs without `mode` gets that of its target.
         options: Vec<(String, Option<String>)>,
         /// The target must not be reached through a symbolic link, which an image could plant.
         strict_target: bool,

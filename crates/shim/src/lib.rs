@@ -13,3 +13,4 @@ pub mod mount_calls;
 pub mod protocol;
 pub mod root_path;
 pub mod stream;
+pub mod user_namespace;

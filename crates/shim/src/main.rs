@@ -9,6 +9,7 @@
 mod confinement;
 mod connection;
 mod container;
+mod devices;
 mod exec;
 mod failing;
 mod hooks;

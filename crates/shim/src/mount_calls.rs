@@ -11,6 +11,7 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
 use crate::launch::Root;
 use crate::root_path::{self, Links};
+use crate::user_namespace::in_user_namespace;
 
 /// Fails with the thread's last error when a call returned a negative number.
 fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
@@ -78,6 +79,16 @@ pub fn move_mount(mount: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<(
 /// Changes attributes and propagation (`MS_PRIVATE`, `MS_SLAVE`, or 0 to leave it) of a mount.
 pub fn mount_setattr(mount: BorrowedFd<'_>, set: u64, propagation: u64, recursive: bool) -> io::Result<()> {
     set_attributes(mount, &libc::mount_attr { attr_set: set, attr_clr: 0, propagation, userns_fd: 0 }, recursive)
+}
+
+/// Clears `noexec` of a mount, unless the owner of an outer user namespace has locked it.
+pub fn allow_exec(mount: BorrowedFd<'_>) -> io::Result<()> {
+    let attributes = libc::mount_attr { attr_set: 0, attr_clr: libc::MOUNT_ATTR_NOEXEC, propagation: 0, userns_fd: 0 };
+    match set_attributes(mount, &attributes, false) {
+        // Most of these files are only read, so the container must start.
+        Err(error) if error.raw_os_error() == Some(libc::EPERM) && in_user_namespace() => Ok(()),
+        result => result,
+    }
 }
 
 /// Makes a detached mount show its files as belonging to the ids that the user namespace has for their owners.
@@ -250,11 +261,15 @@ impl<'a> Layers<'a> {
         if self.volatile {
             context.flag("volatile")?;
         }
+        if in_user_namespace() {
+            context.flag("userxattr")?;
+        }
         context.mount(0)
     }
 
     /// Layers may be images with a file system each. Then overlayfs must be told to give files of all layers one device number and
-    /// lasting inode numbers, as it does for layers that are directories beside each other.
+    /// lasting inode numbers, as it does for layers that are directories beside each other. The price is inode numbers above
+    /// 2^32. Without it `du -x` misses files, and directories change their numbers under programs such as tar.
     fn is_on_several_file_systems(&self) -> io::Result<bool> {
         let written = self.written.map(|(upper, _)| upper);
         let all = self.lower.iter().map(PathBuf::as_path).chain(written);
@@ -284,6 +299,9 @@ impl<'a> Layers<'a> {
         }
         if self.volatile {
             options.push_str(",volatile");
+        }
+        if in_user_namespace() {
+            options.push_str(",userxattr");
         }
         mount(Some("overlay"), self.mountpoint, Some("overlay"), MsFlags::empty(), Some(options.as_str()))?;
         let tree = clone_tree(None, &path_string(self.mountpoint)?, false)?;

@@ -2,26 +2,27 @@
 //! change.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
+use std::path::{Path, PathBuf};
 
-use nix::fcntl::{AtFlags, OFlag};
+use nix::fcntl::OFlag;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns};
-use nix::sys::stat::{Mode, SFlag, fstat, mknodat, umask};
+use nix::sys::stat::{Mode, fchmod, fstat, umask};
 use stack_shim::copy_up::{self, Attributes};
-use stack_shim::launch::{DeviceKind, IdRange, Launch, Mount, MountSource, Propagation, Root};
+use stack_shim::launch::{IdRange, Launch, Mount, MountSource, Propagation, Root};
 use stack_shim::mount_calls::{
-    FilesystemContext, c_string, clone_tree, image, map_owners, mount_setattr, move_mount, openat2, overlay,
+    FilesystemContext, allow_exec, c_string, clone_tree, image, map_owners, mount_setattr, move_mount, openat2, overlay,
 };
 use stack_shim::protocol::{Failure, FailureKind};
 use stack_shim::root_path::{self, Links, Make};
 
 use crate::failing::{During, failing, failure};
 use crate::peer::Peers;
-use crate::syscalls;
 use crate::users::cannot_map;
+use crate::{devices, syscalls};
 
 /// The source of a bind mount, held since before the host's mounts were left.
 pub struct Source {
@@ -45,39 +46,60 @@ pub fn take_sources(
             MountSource::Filesystem { .. } | MountSource::Image { .. } => Ok(None),
             MountSource::OfPeer { peer, path } => take_of_peer(peers.get(*peer)?, path).map(Some),
             MountSource::Bind { path, subpath, recursive, mapped, .. } => {
-                let shown = path.display();
-                let step = || format!("take {shown} for the mount at {}", mount.target);
-                let missing = |error: io::Error| {
-                    if error.kind() == io::ErrorKind::NotFound {
-                        let reason = match subpath {
-                            Some(subpath) => {
-                                format!("cannot access path {subpath} in {shown}: make it, or correct the subpath")
-                            }
-                            None => format!("there is no {shown} on this host: make it, or correct the path"),
-                        };
-                        failure(FailureKind::MountSourceMissing, step(), reason)
-                    } else {
-                        failing(&error, step())
-                    }
-                };
-                let whole = c_string(path.as_os_str().as_encoded_bytes()).during(step)?;
-                let tree = match subpath {
-                    None => clone_tree(None, &whole, *recursive).map_err(missing)?,
-                    Some(subpath) => {
-                        let root = File::open(path).map_err(missing)?;
-                        let within =
-                            root_path::open(root.as_fd(), subpath, libc::O_PATH, Links::Follow).map_err(missing)?;
-                        clone_tree(Some(within.as_fd()), c"", *recursive).map_err(missing)?
-                    }
-                };
-                if let Some(users) = users.filter(|_| *mapped) {
-                    map_owners(tree.as_fd(), users, *recursive).map_err(|error| cannot_map(&error, step()))?;
-                }
-                let kind = fstat(tree.as_fd()).during(step)?.st_mode & libc::S_IFMT;
-                Ok(Some(Source { tree, is_directory: kind == libc::S_IFDIR }))
+                take_bind(mount, path, subpath.as_deref(), *recursive, users.filter(|_| *mapped)).map(Some)
             }
         })
         .collect()
+}
+
+fn take_bind(
+    mount: &Mount,
+    path: &Path,
+    subpath: Option<&str>,
+    recursive: bool,
+    users: Option<BorrowedFd<'_>>,
+) -> Result<Source, Failure> {
+    let shown = path.display();
+    let step = || format!("take {shown} for the mount at {}", mount.target);
+    let missing = |error: io::Error| {
+        if error.kind() == io::ErrorKind::NotFound {
+            let reason = match subpath {
+                Some(subpath) => {
+                    format!("cannot access path {subpath} in {shown}: make it, or correct the subpath")
+                }
+                None => format!("there is no {shown} on this host: make it, or correct the path"),
+            };
+            failure(FailureKind::MountSourceMissing, step(), reason)
+        } else {
+            failing(&error, step())
+        }
+    };
+    let whole = c_string(path.as_os_str().as_encoded_bytes()).during(step)?;
+    let tree = match subpath {
+        None => clone_tree(None, &whole, recursive).map_err(missing)?,
+        Some(subpath) => {
+            let root = File::open(path).map_err(missing)?;
+            let within = root_path::open(root.as_fd(), subpath, libc::O_PATH, Links::Follow).map_err(missing)?;
+            clone_tree(Some(within.as_fd()), c"", recursive).map_err(missing)?
+        }
+    };
+    if let Some(users) = users {
+        map_owners(tree.as_fd(), users, recursive).map_err(|error| cannot_map(&error, step()))?;
+    }
+    if mount.executable {
+        allow_exec(tree.as_fd()).during(step)?;
+    }
+    let kind = fstat(tree.as_fd()).during(step)?.st_mode & libc::S_IFMT;
+    Ok(Source { tree, is_directory: kind == libc::S_IFDIR })
+}
+
+/// Mounts the source of a bind mount at its [`Mount::staged_source`].
+pub fn stage(mount: &Mount, place: &Path) -> Result<(), Failure> {
+    let MountSource::Bind { path, subpath, recursive, .. } = &mount.source else { return Ok(()) };
+    let step = || format!("prepare the mount at {} for the runtime", mount.target);
+    let source = take_bind(mount, path, subpath.as_deref(), *recursive, None)?;
+    if source.is_directory { fs::create_dir_all(place) } else { fs::write(place, "") }.during(step)?;
+    move_mount(source.tree.as_fd(), File::open(place).during(step)?.as_fd()).during(step)
 }
 
 /// Takes what another container has mounted at `path`, and returns to this namespace.
@@ -146,7 +168,11 @@ pub fn mount_root(root: &Root) -> Result<OwnedFd, Failure> {
 pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source>>) -> Result<(), Failure> {
     // The modes of what is made here are as said, whatever the engine's mask was.
     umask(Mode::empty());
-    for (mount, source) in launch.mounts.iter().zip(sources) {
+    // Before the mounts: they belong to the container, and not into a directory of the host.
+    mark(root, launch)?;
+    let mut mounts: Vec<_> = launch.mounts.iter().zip(sources).collect();
+    order_by_links(root, &mut mounts);
+    for (mount, source) in mounts {
         match (&mount.source, source) {
             (MountSource::Filesystem { kind, source, options, strict_target }, _) => {
                 mount_filesystem(root, mount, kind, source, options, *strict_target)?;
@@ -172,14 +198,62 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
             make_nodes(root, launch)?;
         }
     }
+    make_devices(root, launch, false)?;
+    // Before the root becomes read-only.
+    if launch.process.make_working_dir {
+        let path = &launch.process.working_dir;
+        root_path::open_or_make(root, path, Make::Directory, Links::Follow)
+            .during(|| format!("make the working directory {path}"))?;
+    }
     umask(Mode::from_bits_truncate(0o022));
-    mark(root, launch)
+    Ok(())
+}
+
+/// Moves a mount before those that it would hide because of a link in the image: `/var/run` before `/run/file`. The
+/// engine has sorted them by their names alone.
+fn order_by_links<T>(root: BorrowedFd<'_>, mounts: &mut [(&Mount, T)]) {
+    let is_system = |mount: &Mount| matches!(mount.source, MountSource::Filesystem { strict_target: true, .. });
+    let real_path = |mount: &Mount| -> Option<PathBuf> {
+        let target = Path::new(&mount.target);
+        target.ancestors().filter(|_| !is_system(mount)).find_map(|existing| {
+            let opened = root_path::open(root, existing.to_str()?, libc::O_PATH, Links::Follow).ok()?;
+            let real = fs::read_link(format!("/proc/self/fd/{}", opened.as_raw_fd())).ok()?;
+            Some(real.join(target.strip_prefix(existing).ok()?))
+        })
+    };
+    let mut paths: Vec<Option<PathBuf>> = mounts.iter().map(|(mount, _)| real_path(mount)).collect();
+    for index in 0..mounts.len() {
+        let Some(outer) = &paths[index] else { continue };
+        let is_hidden =
+            |path: &Option<PathBuf>| path.as_ref().is_some_and(|path| path != outer && path.starts_with(outer));
+        // It stays behind the mounts that its own name leads through.
+        let target = Path::new(&mounts[index].0.target);
+        let earliest =
+            mounts[..index].iter().rposition(|(other, _)| target.starts_with(&other.target)).map_or(0, |at| at + 1);
+        if let Some(first) = (earliest..index).find(|other| is_hidden(&paths[*other])) {
+            mounts[first..=index].rotate_right(1);
+            paths[first..=index].rotate_right(1);
+        }
+    }
+}
+
+/// Makes a file or directory with this mode, unless the path exists. Returns the mode that it has.
+fn ensure(root: BorrowedFd<'_>, path: &str, make: Make, mode: u32) -> io::Result<u32> {
+    if let Ok(existing) = root_path::open(root, path, libc::O_PATH, Links::Follow) {
+        return Ok(fstat(existing)?.st_mode & 0o7777);
+    }
+    root_path::open_or_make(root, path, make, Links::Follow)?;
+    // In a volume, another container could have put a link there by now.
+    let kind = if make == Make::Directory { libc::O_DIRECTORY } else { 0 };
+    let made = root_path::open(root, path, libc::O_RDONLY | libc::O_NOFOLLOW | kind, Links::Follow)?;
+    fchmod(made, Mode::from_bits_truncate(mode))?;
+    Ok(mode)
 }
 
 /// Makes the files and links that programs look for, where the image has none.
 pub fn mark(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
     for path in &launch.marks {
-        root_path::open_or_make(root, path, Make::File, Links::Follow).during(|| format!("make the file {path}"))?;
+        ensure(root, path, Make::File, 0o755).during(|| format!("make the file {path}"))?;
     }
     for (path, target) in &launch.links {
         let step = || format!("make the symbolic link {path}");
@@ -202,6 +276,12 @@ fn mount_filesystem(
     strict: bool,
 ) -> Result<(), Failure> {
     let step = || format!("mount {kind} at {}", mount.target);
+    let mut options = options.to_vec();
+    if kind == "tmpfs" && !strict && !options.iter().any(|(key, _)| key == "mode") {
+        // A new mount point gets the default of a tmpfs, so that the next start finds the same mode.
+        let mode = ensure(root, &mount.target, Make::Directory, 0o1777).during(step)?;
+        options.push(("mode".to_owned(), Some(format!("{mode:o}"))));
+    }
     let links = if strict { Links::Refuse } else { Links::Follow };
     let target = root_path::open_or_make(root, &mount.target, Make::Directory, links).map_err(|error| {
         if error.raw_os_error() == Some(libc::ELOOP) {
@@ -212,7 +292,7 @@ fn mount_filesystem(
             failure(FailureKind::Kernel, step(), error.to_string())
         }
     })?;
-    let tree = new_filesystem(kind, source, options, mount.attributes).during(step)?;
+    let tree = new_filesystem(kind, source, &options, mount.attributes).during(step)?;
     move_mount(tree.as_fd(), target.as_fd()).during(step)
 }
 
@@ -302,34 +382,16 @@ fn mount_bind(
     move_mount(source.tree.as_fd(), target.as_fd()).during(step)
 }
 
+/// Makes the devices in /dev, or the others.
+fn make_devices(root: BorrowedFd<'_>, launch: &Launch, in_dev: bool) -> Result<(), Failure> {
+    let mut chosen = launch.devices.iter().filter(|device| device.path.starts_with("/dev/") == in_dev);
+    chosen.try_for_each(|device| {
+        devices::make(root, launch, device).during(|| format!("make the device {}", device.path))
+    })
+}
+
 fn make_nodes(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
-    for device in &launch.devices {
-        let step = || format!("make the device {}", device.path);
-        let (directory, name) = split(&device.path);
-        let directory = root_path::open_or_make(root, directory, Make::Directory, Links::Refuse).during(step)?;
-        let kind = match device.kind {
-            DeviceKind::Character => SFlag::S_IFCHR,
-            DeviceKind::Block => SFlag::S_IFBLK,
-        };
-        let number = libc::makedev(
-            u32::try_from(device.major).unwrap_or(u32::MAX),
-            u32::try_from(device.minor).unwrap_or(u32::MAX),
-        );
-        mknodat(directory.as_fd(), name, kind, Mode::from_bits_truncate(device.mode), number).during(step)?;
-        if (device.uid, device.gid) != (0, 0) {
-            // An owner that the container's user namespace does not have is its root.
-            let owner =
-                |id: u32| launch.users.as_ref().map_or(id, |users| users.ids.on_host(id).unwrap_or(users.ids.first));
-            nix::unistd::fchownat(
-                directory.as_fd(),
-                name,
-                Some(owner(device.uid).into()),
-                Some(owner(device.gid).into()),
-                AtFlags::AT_SYMLINK_NOFOLLOW,
-            )
-            .during(step)?;
-        }
-    }
+    make_devices(root, launch, true)?;
     for (path, target) in &launch.symlinks {
         let step = || format!("make the symbolic link {path}");
         let (directory, name) = split(path);

@@ -40,8 +40,8 @@ pub fn create(launch: &Launch, runtime: &OciRuntime, streams: Streams) -> Result
     unshare(CloneFlags::CLONE_NEWNS).during(|| "make a mount namespace".to_owned())?;
     mounts::follow_peers()?;
     let root = mounts::mount_root(&launch.root)?;
-    fill_volumes(root.as_fd(), launch)?;
     mounts::mark(root.as_fd(), launch)?;
+    prepare_sources(root.as_fd(), launch, runtime)?;
     let bundle = runtime.directory.join(BUNDLE);
     let path = bundle.join(BUNDLE_FILE);
     let read = || format!("read {}", path.display());
@@ -89,10 +89,15 @@ pub fn exec(
     made
 }
 
-/// Copies what the image has where new volumes are mounted, which runtimes do not do.
-fn fill_volumes(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
-    for mount in &launch.mounts {
+/// Does what runtimes do not: stages sources, and copies what the image has where new volumes are mounted.
+fn prepare_sources(root: BorrowedFd<'_>, launch: &Launch, runtime: &OciRuntime) -> Result<(), Failure> {
+    for (index, mount) in launch.mounts.iter().enumerate() {
+        let staged = mount.staged_source(runtime, index);
+        if let Some(place) = &staged {
+            mounts::stage(mount, place)?;
+        }
         let MountSource::Bind { path, copy_up: true, .. } = &mount.source else { continue };
+        let path = staged.as_ref().unwrap_or(path);
         let step = || format!("copy the image's files at {} into the volume", mount.target);
         let from = match root_path::open(root, &mount.target, libc::O_PATH, Links::Follow) {
             Ok(from) => from,
@@ -100,7 +105,7 @@ fn fill_volumes(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
             Err(error) => return Err(error).during(step),
         };
         let is_directory = nix::sys::stat::fstat(&from).during(step)?.st_mode & libc::S_IFMT == libc::S_IFDIR;
-        if is_directory {
+        if is_directory && path.is_dir() {
             let to = File::open(path).during(step)?;
             copy_up::fill(from.as_fd(), to.as_fd(), mounts::attributes_of_volumes(launch)).during(step)?;
         }
@@ -116,11 +121,7 @@ fn identify(document: &mut Value, process: &Process, root: BorrowedFd<'_>) -> Re
         // Another user than root has them effective only through the ambient set.
         document["capabilities"]["effective"] = document["capabilities"]["ambient"].clone();
     }
-    if !process.environment.iter().any(|entry| entry.starts_with("HOME="))
-        && let Some(environment) = document["env"].as_array_mut()
-    {
-        environment.push(format!("HOME={}", identity.home).into());
-    }
+    document["env"] = process::environment(process, &identity).into();
     Ok(())
 }
 

@@ -6,11 +6,10 @@ use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use nix::errno::Errno;
-use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
+use nix::sys::signal::SigSet;
 use stack_shim::identity::Identity;
 use stack_shim::launch::Process;
 use stack_shim::protocol::{Failure, FailureKind};
-use stack_shim::root_path::{self, Links, Make};
 use stack_shim::{accounts, credentials, mount_calls};
 
 use crate::confinement::{self, Confiner};
@@ -63,6 +62,15 @@ pub fn identity(process: &Process, root: BorrowedFd<'_>) -> Result<Identity, Fai
         .map_err(|reason| failure(FailureKind::UnknownUser, "find the user", reason))
 }
 
+/// The variables of a process, with the user's home directory for a `HOME` that is missing or empty.
+pub fn environment(process: &Process, identity: &Identity) -> Vec<String> {
+    let mut environment: Vec<String> = process.environment.iter().filter(|entry| *entry != "HOME=").cloned().collect();
+    if !environment.iter().any(|entry| entry.starts_with("HOME=")) {
+        environment.push(format!("HOME={}", identity.home));
+    }
+    environment
+}
+
 /// Looks up what the image says about the process. To be called in the container's root. `moment`: when it gets its SELinux
 /// label. `proc`: where security modules are told ([`mounts::own_proc`](crate::mounts::own_proc)).
 pub fn prepare(
@@ -73,10 +81,7 @@ pub fn prepare(
 ) -> Result<Prepared, Failure> {
     let root: OwnedFd = fs::File::open("/").during(|| "open the container's root".to_owned())?.into();
     let identity = identity(process, root.as_fd())?;
-    let mut environment = process.environment.clone();
-    if !environment.iter().any(|entry| entry.starts_with("HOME=")) {
-        environment.push(format!("HOME={}", identity.home));
-    }
+    let environment = environment(process, &identity);
     let path = environment.iter().rev().find_map(|entry| entry.strip_prefix("PATH=")).unwrap_or("");
     let search = path.split(':').map(|part| if part.is_empty() { "." } else { part }.to_owned()).collect();
     let strings = |texts: &[String]| -> Result<Vec<CString>, Failure> {
@@ -86,10 +91,6 @@ pub fn prepare(
             .collect::<io::Result<_>>()
             .during(|| "read the command and environment".to_owned())
     };
-    if process.make_working_dir {
-        root_path::open_or_make(root.as_fd(), &process.working_dir, Make::Directory, Links::Follow)
-            .during(|| format!("make the working directory {}", process.working_dir))?;
-    }
     Ok(Prepared {
         environment: strings(&environment)?,
         arguments: strings(&process.arguments)?,
@@ -125,6 +126,9 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
     let allowed = process.capabilities.permitted & have;
     syscalls::limit_bounding_set(process.capabilities.bounding, prepared.known_capabilities)
         .during(step("limit the capabilities"))?;
+    // As root first, for a directory that the user cannot reach. As the user later, for NFS with root squashing.
+    let change_directory = || nix::unistd::chdir(process.working_dir.as_str());
+    let changed_as_root = change_directory();
     own_standard_streams(prepared.identity.uid);
     syscalls::keep_capabilities().during(step("keep the capabilities"))?;
     let identity = &prepared.identity;
@@ -146,7 +150,7 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
     let effective = if identity.uid == 0 { allowed } else { ambient };
     credentials::set_capabilities(effective, allowed, ambient).during(step("set the capabilities"))?;
     syscalls::raise_ambient(ambient).during(step("set the ambient capabilities"))?;
-    nix::unistd::chdir(process.working_dir.as_str()).map_err(|error| {
+    changed_as_root.or_else(|_| change_directory()).map_err(|error| {
         let kind = match error {
             Errno::ENOENT => FailureKind::WorkingDirectoryMissing,
             Errno::EACCES | Errno::ENOTDIR => FailureKind::CommandNotExecutable,
@@ -201,10 +205,13 @@ fn own_standard_streams(uid: u32) {
 
 /// Signals as a new program expects them: none blocked, none ignored.
 pub fn default_signals() {
-    let default = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
-    for signal in Signal::iterator().filter(|signal| !matches!(signal, Signal::SIGKILL | Signal::SIGSTOP)) {
-        // SAFETY: the default disposition runs no code of ours. Nothing can fail with these signals.
-        let _ = unsafe { sigaction(signal, &default) };
+    // The kernel's `struct sigaction` for SIG_DFL. Not through the C library: it refuses its own signals 32 and 33, which
+    // its posix_spawn leaves ignored.
+    let default = [0_u64; 4];
+    for signal in 1..=64 {
+        // SAFETY: the default disposition runs no code of ours, and `default` outlives the call. It fails only for
+        // SIGKILL and SIGSTOP.
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, default.as_ptr(), 0_usize, size_of::<u64>()) };
     }
     // Cannot fail: the set is valid.
     let _ = SigSet::empty().thread_set_mask();

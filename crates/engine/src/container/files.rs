@@ -57,9 +57,10 @@ fn add_extra(text: &mut String, config: &ContainerConfig, around: &Surroundings)
 }
 
 fn own_names(hostname: &str, config: &ContainerConfig) -> String {
-    match &config.domainname {
-        Some(domain) => format!("{hostname}.{domain} {hostname}"),
-        None => hostname.to_owned(),
+    let full = config.domainname.as_ref().map_or_else(|| hostname.to_owned(), |domain| format!("{hostname}.{domain}"));
+    match full.split_once('.') {
+        Some((short, _)) => format!("{full} {short}"),
+        None => full,
     }
 }
 

@@ -235,10 +235,15 @@ fn namespaces(launch: &Launch) -> Vec<Value> {
 fn mounts(launch: &Launch) -> Result<Vec<Value>, OciError> {
     let mut all = Vec::new();
     let mut has_groups = false;
-    for entry in &launch.mounts {
+    for (index, entry) in launch.mounts.iter().enumerate() {
         let is_of_groups = entry.target == GROUPS || entry.target.starts_with("/sys/fs/cgroup/");
         if !is_of_groups || !matches!(entry.source, MountSource::Filesystem { .. }) {
-            all.push(mount(entry)?);
+            let staged = launch.runtime.as_ref().and_then(|runtime| entry.staged_source(runtime, index));
+            let mut entry = entry.clone();
+            if let (MountSource::Bind { path, subpath, .. }, Some(staged)) = (&mut entry.source, staged) {
+                (*path, *subpath) = (staged, None);
+            }
+            all.push(mount(&entry)?);
         } else if !has_groups {
             has_groups = true;
             let mut options = vec!["nosuid", "noexec", "nodev", "relatime"];

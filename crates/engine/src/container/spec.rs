@@ -440,7 +440,7 @@ fn sysctls(config: &ContainerConfig, users: Option<IdRange>) -> Result<BTreeMap<
         }
     }
     let mut all = config.sysctls.clone();
-    if own_network && !config.privileged {
+    if own_network {
         // As Docker: anybody in the container may use low ports and send pings.
         let last_group = users.map_or(2_147_483_647, |ids| ids.count.saturating_sub(1));
         for (name, value) in [
@@ -700,6 +700,18 @@ pub fn launch(
     let mut chosen = chosen_mounts(id, config, image, host)?;
     chosen.retain(|mount| !injection.mounts.iter().any(|other| other.target == mount.target));
     chosen.extend(injection.mounts.iter().cloned());
+    let mut mount_points = Vec::new();
+    if let Some(directory) = &host.network_files {
+        let attributes = if config.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
+        for name in ["resolv.conf", "hostname", "hosts"] {
+            let target = format!("/etc/{name}");
+            if !chosen.iter().any(|mount| mount.target == target) {
+                chosen.push(mapped(bind(&target, directory.join(name), attributes, Propagation::Private)));
+            }
+            // A new volume copies them from the image. In a read-only one they could not be made later.
+            mount_points.extend(chosen.iter().any(|mount| mount.target == "/etc").then_some(target));
+        }
+    }
     // Outer ones first, or they would hide those below them.
     chosen.sort_by_key(|mount| mount.target.matches('/').count());
     // What is asked for at a place of ours replaces ours, as a tmpfs of another size at /dev/shm.
@@ -713,14 +725,6 @@ pub fn launch(
         let is_below = |place: &str| Path::new(&mount.target).starts_with(place);
         !(has_devices && is_below("/dev") || has_groups && is_below("/sys/fs/cgroup"))
     });
-    if let Some(directory) = &host.network_files {
-        for name in ["resolv.conf", "hostname", "hosts"] {
-            let target = format!("/etc/{name}");
-            if !chosen.iter().any(|mount| mount.target == target) {
-                mounts.push(mapped(bind(&target, directory.join(name), 0, Propagation::Private)));
-            }
-        }
-    }
     mounts.extend(chosen);
     if let Some(labels) = &host.labels {
         mounts.iter_mut().for_each(|mount| label_files(mount, &labels.mount));
@@ -737,11 +741,7 @@ pub fn launch(
         usual.extend(masked_of_processors(host.processors).filter(|_| !config.privileged));
         usual
     });
-    let mut read_only = config.read_only_paths.clone().unwrap_or_else(|| listed(&USUAL_READ_ONLY_PATHS));
-    if !host.hierarchies.legacy.is_empty() && !config.privileged && !config.writable_cgroups && !has_groups {
-        // The directory of the version 1 hierarchies, which could not be filled if it were read-only from the start.
-        read_only.push("/sys/fs/cgroup".to_owned());
-    }
+    let read_only = config.read_only_paths.clone().unwrap_or_else(|| listed(&USUAL_READ_ONLY_PATHS));
     let mut devices = if has_devices { Vec::new() } else { default_devices() };
     for device in host.devices.iter().chain(&injection.devices).filter(|_| !has_devices) {
         devices.retain(|other| other.path != device.node.path);
@@ -755,7 +755,7 @@ pub fn launch(
         ("/dev/ptmx", "pts/ptmx"),
         ("/dev/core", "/proc/kcore"),
     ];
-    Ok(Launch {
+    let mut launch = Launch {
         id: id.to_string(),
         attempt: host.attempt,
         namespaces: namespaces(config),
@@ -791,7 +791,9 @@ pub fn launch(
         log: log_files(&config.logging, &host.log_directory)?,
         exit_file: host.exit_file.clone(),
         runtime: None,
-    })
+    };
+    launch.marks.extend(mount_points);
+    Ok(launch)
 }
 
 #[cfg(test)]

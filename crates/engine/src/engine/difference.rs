@@ -2,7 +2,7 @@
 //! follows no links, and never keeps a whole directory in memory.
 
 use std::collections::BTreeSet;
-use std::ffi::{CStr, OsStr, OsString};
+use std::ffi::{OsStr, OsString};
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::fd::{AsRawFd as _, OwnedFd};
@@ -33,8 +33,6 @@ const DEEPEST: usize = 256;
 const NAMES: usize = 128 << 10;
 /// The least share of a directory, however much those above it hold.
 const FEWEST_NAMES: usize = 128;
-/// On a directory that hides what the image has there.
-const OPAQUE: &CStr = c"trusted.overlay.opaque";
 /// Where the start of a container makes what is mounted there. It is no change of the container's.
 const MOUNTED: [&str; 13] = [
     "/.dockerenv",
@@ -306,10 +304,10 @@ fn is_same(before: &Metadata, now: &Metadata) -> bool {
 }
 
 fn is_opaque(directory: &OwnedFd) -> bool {
-    let mut value = [0_u8; 1];
+    let (name, mut value) = (stack_images::opaque_xattr(), [0_u8; 1]);
     // SAFETY: the name ends with a zero, and the buffer is as long as is said.
     let length =
-        unsafe { libc::fgetxattr(directory.as_raw_fd(), OPAQUE.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
+        unsafe { libc::fgetxattr(directory.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     length == 1 && value == *b"y"
 }
 

@@ -35,7 +35,8 @@ pub struct Hierarchies {
 }
 
 /// Version 1 controllers that a container is accounted by. The others stay with the engine's own group.
-const USED: [&str; 8] = ["cpu", "cpuacct", "cpuset", "memory", "pids", "devices", "freezer", "blkio"];
+/// systemd in a container needs a group of its own in the hierarchy `name=systemd`.
+const USED: [&str; 9] = ["cpu", "cpuacct", "cpuset", "memory", "pids", "devices", "freezer", "blkio", "name=systemd"];
 
 fn unescape(text: &str) -> String {
     text.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
@@ -192,7 +193,8 @@ mod tests {
         let own = "4:memory:/daemon\n1:name=systemd:/daemon\n0::/system.slice/stackd.service\n";
         let found = read(HYBRID, own, Path::new("/stack"));
         assert_eq!(found.kind(), "hybrid");
-        assert_eq!(found.legacy.len(), 2);
+        assert_eq!(found.legacy.len(), 3);
+        assert_eq!(found.legacy_with("name=systemd").unwrap().parent, Path::new("/sys/fs/cgroup/systemd/stack"));
         assert_eq!(found.legacy_with("memory").unwrap().parent, Path::new("/sys/fs/cgroup/memory/stack"));
         assert_eq!(found.legacy_with("cpu"), found.legacy_with("cpuacct"));
         let unified = found.unified.unwrap();

@@ -133,11 +133,6 @@ pub fn plan(hierarchies: &Hierarchies, name: &str, resources: &Resources, device
     }
     for legacy in &hierarchies.legacy {
         let has = |controller: &str| legacy.controllers.iter().any(|name| name == controller);
-        let limited_to_set = resources.cpuset_cpus.is_some() || resources.cpuset_mems.is_some();
-        // Joining a group costs time at every start: a set of processors only where one is asked for.
-        if legacy.controllers == ["cpuset"] && !limited_to_set {
-            continue;
-        }
         let directory = legacy.parent.join(name);
         if has("cpuset") {
             plan.cpusets.push(directory.clone());
@@ -415,9 +410,9 @@ mod tests {
         /c/pids/stack/web/pids.max = max
         /c/memory/stack/web/memory.memsw.limit_in_bytes = -1
         ");
-        // No set of processors is asked for: its hierarchy is left alone.
+        // An update may ask for a set of processors later.
         let unlimited = plan(&hierarchies, "web", &Resources::default(), &[]);
-        assert!(unlimited.cpusets.is_empty());
-        assert_eq!(unlimited.directories.len(), 5);
+        assert_eq!(unlimited.cpusets.len(), 1);
+        assert_eq!(unlimited.directories.len(), 6);
     }
 }

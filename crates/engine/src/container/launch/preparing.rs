@@ -33,6 +33,8 @@ struct Found {
     /// `KEY=value`, of the containers that it is linked to.
     link_variables: Vec<String>,
     processors: usize,
+    /// The daemon itself is in one.
+    in_user_namespace: bool,
 }
 
 /// Where things of this container are.
@@ -86,7 +88,16 @@ impl Launcher {
         let decided = decide(record, &found, &self.hierarchies)?;
         let provided = self.provide(record, decided.seccomp.as_ref())?;
         let labels = record.selinux.as_ref().filter(|_| self.confining.selinux.is_labelling());
-        let Found { devices, injection, resources, runtime, confinement, link_variables, processors } = found;
+        let Found {
+            devices,
+            injection,
+            resources,
+            runtime,
+            confinement,
+            link_variables,
+            processors,
+            in_user_namespace,
+        } = found;
         let places = self.places_of(record);
         let host = Host {
             root: Root {
@@ -122,6 +133,13 @@ impl Launcher {
         let mut launch = spec::launch(&record.id, &record.config, &record.image, &host)
             .map_err(|source| StartError::Spec { id: record.id.clone(), source })?;
         launch.runtime = runtime;
+        launch.symlinks.retain(|(path, target)| path != "/dev/core" || Path::new(target).exists());
+        if in_user_namespace {
+            // The default names groups that the daemon's namespace does not have.
+            launch
+                .sysctls
+                .retain(|name, _| name != "net.ipv4.ping_group_range" || record.config.sysctls.contains_key(name));
+        }
         add_variables(&mut launch.process.environment, link_variables);
         read_variables(&mut launch.process.environment, record)?;
         Ok(Prepared { launch, plan: decided.plan, resources, rules: decided.rules })
@@ -142,6 +160,7 @@ impl Launcher {
                 .map_err(|source| StartError::AppArmor { id: id.clone(), source })?,
             link_variables: self.link_variables(record),
             processors: processors(),
+            in_user_namespace: stack_shim::user_namespace::in_user_namespace(),
         })
     }
 
@@ -200,7 +219,12 @@ fn decide(record: &Record, found: &Found, hierarchies: &Hierarchies) -> Result<D
     let seccomp = chosen_filter(config, capabilities)
         .map_err(|source| StartError::Filter { id: id.clone(), source: source.into() })?;
     let allowed: Vec<FoundDevice> = found.devices.iter().chain(&found.injection.devices).cloned().collect();
-    let rules = spec::device_rules(config, &allowed);
+    // In a user namespace the kernel refuses device rules. It refuses new nodes too, and the outer rules apply.
+    let rules = if found.in_user_namespace {
+        vec![cgroup::DeviceRule { kind: 'a', major: None, minor: None, access: "rwm".to_owned() }]
+    } else {
+        spec::device_rules(config, &allowed)
+    };
     let groups = cgroup::place(hierarchies, config.cgroup_parent.as_deref());
     let plan = cgroup::plan(&groups, id.as_str(), &found.resources, &rules);
     Ok(Decided { seccomp, rules, plan })

@@ -25,6 +25,7 @@ fn filesystem(target: &str, kind: &str, attributes: u64, options: &[(&str, Optio
         },
         attributes,
         topmost_only: false,
+        executable: false,
         propagation: Propagation::Private,
     }
 }
@@ -57,11 +58,15 @@ pub(super) fn system_mounts(config: &ContainerConfig, hierarchies: &Hierarchies,
             all.push(filesystem("/sys/fs/cgroup", "cgroup2", CLOSED | protected_groups, &[]));
         }
     } else {
+        // It stays writable: systemd makes directories here for the hierarchies that it misses.
         all.push(filesystem("/sys/fs/cgroup", "tmpfs", CLOSED, &[("mode", some("755"))]));
         for legacy in &hierarchies.legacy {
-            let target = format!("/sys/fs/cgroup/{}", legacy.controllers.join(","));
-            let options: Vec<(&str, Option<String>)> =
-                legacy.controllers.iter().map(|controller| (controller.as_str(), None)).collect();
+            let target = format!("/sys/fs/cgroup/{}", legacy.controllers.join(",").trim_start_matches("name="));
+            let options: Vec<(&str, Option<String>)> = legacy
+                .controllers
+                .iter()
+                .map(|name| name.split_once('=').map_or((name.as_str(), None), |(key, value)| (key, some(value))))
+                .collect();
             all.push(filesystem(&target, "cgroup", CLOSED | protected_groups, &options));
         }
     }
@@ -83,6 +88,7 @@ pub(super) fn system_mounts(config: &ContainerConfig, hierarchies: &Hierarchies,
             source: MountSource::OfPeer { peer, path: "/dev/shm".to_owned() },
             attributes: 0,
             topmost_only: false,
+            executable: false,
             propagation: Propagation::Private,
         }),
         (NamespaceMode::Host | NamespaceMode::Container(_), _) => {
@@ -109,6 +115,7 @@ pub(super) fn bind(target: &str, path: PathBuf, attributes: u64, propagation: Pr
         source: MountSource::Bind { path, subpath: None, recursive: true, copy_up: false, mapped: false },
         attributes,
         topmost_only: false,
+        executable: false,
         propagation,
     }
 }
@@ -195,10 +202,13 @@ pub(super) fn chosen_mounts(
                     (*recursive, *is_mapped) = (!non_recursive, *mapped);
                 }
                 made.topmost_only = *writable_below;
+                // Configs and secrets lie below /run, which many hosts mount with `noexec`.
+                made.executable = *mapped;
                 made
             }
             ContainerMountSource::Tmpfs { size, mode, options: given } => {
-                let mut options = vec![("mode", Some(format!("{:o}", mode.unwrap_or(0o1777) & 0o7777)))];
+                let mode = mode.or((!config.tmpfs_inherits_mode).then_some(0o1777));
+                let mut options = Vec::from_iter(mode.map(|mode| ("mode", Some(format!("{:o}", mode & 0o7777)))));
                 if let Some(size) = size {
                     options.push(("size", Some(size.to_string())));
                 }
@@ -220,6 +230,7 @@ pub(super) fn chosen_mounts(
                 // So that /proc/mounts and statvfs(3) say it, though it could not be written to anyway.
                 attributes: libc::MOUNT_ATTR_RDONLY,
                 topmost_only: false,
+                executable: false,
                 propagation: Propagation::Private,
             },
             ContainerMountSource::Volume { no_copy, subpath, .. } => Mount {
@@ -233,6 +244,7 @@ pub(super) fn chosen_mounts(
                 },
                 attributes,
                 topmost_only: false,
+                executable: false,
                 propagation: Propagation::Private,
             },
         };
@@ -254,6 +266,7 @@ pub(super) fn chosen_mounts(
             },
             attributes: 0,
             topmost_only: false,
+            executable: false,
             propagation: Propagation::Private,
         });
     }
