@@ -94,13 +94,18 @@ impl Buildkit {
         Self { shared: Arc::new(shared) }
     }
 
-    /// Serves a connection on which a client calls.
-    pub async fn serve(&self, connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
+    /// The gRPC services, for an HTTP/2 server.
+    #[must_use]
+    pub fn routes(&self) -> tonic::service::Routes {
         let control = ControlServer::new(control::Service(Arc::clone(&self.shared)));
         let bridge = LlbBridgeServer::new(bridge::Service(Arc::clone(&self.shared)));
-        let routes = tonic::service::Routes::new(control.max_decoding_message_size(MESSAGE_LIMIT))
+        tonic::service::Routes::new(control.max_decoding_message_size(MESSAGE_LIMIT))
             .add_service(bridge.max_decoding_message_size(MESSAGE_LIMIT))
-            .into_axum_router();
+    }
+
+    /// Serves a connection on which a client calls.
+    pub async fn serve(&self, connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
+        let routes = self.routes().into_axum_router();
         let mut server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         server.initial_stream_window_size(WINDOW).initial_connection_window_size(WINDOW);
         let served = server.serve_connection(TokioIo::new(connection), TowerToHyperService::new(routes)).await;
