@@ -392,11 +392,12 @@ impl<R: Read> TarReader<R> {
     }
 
     fn skip_data(&mut self) -> Result<(), TarError> {
-        let wanted = self.data_left + self.padding;
+        let (content, wanted) = (self.data_left, self.data_left + self.padding);
         (self.data_left, self.padding) = (0, 0);
         let skipped = io::copy(&mut (&mut self.reader).take(wanted), &mut io::sink()).map_err(TarError::Read)?;
         self.position += skipped;
-        if skipped < wanted { Err(TarError::Truncated { position: self.position }) } else { Ok(()) }
+        // Docker's CLI and umoci end an archive with the last byte of its last file.
+        if skipped < content { Err(TarError::Truncated { position: self.position }) } else { Ok(()) }
     }
 
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), TarError> {

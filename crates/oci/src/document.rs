@@ -183,6 +183,7 @@ pub struct Manifest {
     /// Its configuration.
     pub config: Descriptor,
     /// Its layers, lowest first.
+    #[serde(deserialize_with = "list_or_null")]
     pub layers: Vec<Descriptor>,
 }
 
@@ -197,6 +198,7 @@ pub struct Index {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_type: Option<String>,
     /// What there is.
+    #[serde(deserialize_with = "list_or_null")]
     pub manifests: Vec<Descriptor>,
 }
 
@@ -250,6 +252,11 @@ pub enum DocumentError {
     },
 }
 
+/// Programs in Go write `null` for an empty list.
+fn list_or_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Descriptor>, D::Error> {
+    Option::deserialize(deserializer).map(Option::unwrap_or_default)
+}
+
 /// Reads a manifest or an index. What it says it is decides, and only where it says nothing its form.
 ///
 /// # Errors
@@ -266,7 +273,8 @@ pub fn parse_document(digest: &Digest, bytes: &[u8]) -> Result<Document, Documen
     let malformed = |what| move |source| DocumentError::Malformed { digest: digest.clone(), what, source };
     let outline: Outline = serde_json::from_slice(bytes).map_err(malformed("manifest"))?;
     let unsupported = |what| Err(DocumentError::Unsupported { digest: digest.clone(), what });
-    if outline.schema_version != 2 {
+    // Programs in Go write 0 for a version that they did not set.
+    if ![0, 2].contains(&outline.schema_version) {
         return unsupported(format!("a manifest of schema {}", outline.schema_version));
     }
     let is_index = match outline.media_type.as_deref() {
@@ -336,7 +344,9 @@ pub struct Configuration {
 /// When it is no image's configuration, or another image's.
 pub fn parse_configuration(digest: &Digest, bytes: &[u8], layers: usize) -> Result<Configuration, DocumentError> {
     let malformed = |source| DocumentError::Malformed { digest: digest.clone(), what: "image configuration", source };
-    let document: ImageConfiguration = serde_json::from_slice(bytes).map_err(malformed)?;
+    let mut members: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(bytes).map_err(malformed)?;
+    normalize(&mut members);
+    let document: ImageConfiguration = serde_json::from_value(members.into()).map_err(malformed)?;
     if document.os().to_string() != "linux" {
         return Err(DocumentError::Unsupported {
             digest: digest.clone(),
@@ -353,6 +363,25 @@ pub fn parse_configuration(digest: &Digest, bytes: &[u8], layers: usize) -> Resu
         return Err(DocumentError::LayersDiffer { digest: digest.clone(), diff_ids: diff_ids.len(), layers });
     }
     Ok(Configuration { document, diff_ids })
+}
+
+/// Docker runs images of old or home-made tools that leave out the platform, name it as `uname` does, or have `null` for no layers.
+fn normalize(configuration: &mut serde_json::Map<String, serde_json::Value>) {
+    let host = Platform::of_this_host();
+    for (key, default) in [("os", host.os), ("architecture", host.architecture)] {
+        let value = configuration.entry(key).or_insert_with(|| "".into());
+        match value.as_str() {
+            Some("") => *value = default.into(),
+            Some("x86_64") => *value = "amd64".into(),
+            Some("aarch64") => *value = "arm64".into(),
+            _ => {}
+        }
+    }
+    if let Some(serde_json::Value::Object(rootfs)) = configuration.get_mut("rootfs")
+        && rootfs.get("diff_ids").is_none_or(serde_json::Value::is_null)
+    {
+        rootfs.insert("diff_ids".to_owned(), serde_json::Value::Array(Vec::new()));
+    }
 }
 
 /// The manifest of an image that came without one. The same content gives the same bytes on every host.

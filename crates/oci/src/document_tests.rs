@@ -109,3 +109,12 @@ proptest! {
         prop_assert_eq!(chosen(&offered, &wanted).map(|at| variants[at].unwrap_or(1)), best);
     }
 }
+
+#[test]
+fn omissions_that_docker_tolerates_are_read() {
+    let digest = Digest::of(b"");
+    let manifest = format!(r#"{{"schemaVersion":0,"config":{{"digest":"{digest}","size":0}},"layers":null}}"#);
+    assert!(matches!(parse_document(&digest, manifest.as_bytes()), Ok(Document::Manifest(_))));
+    let configuration = br#"{"architecture":"x86_64","rootfs":{"type":"layers","diff_ids":null}}"#;
+    assert_eq!(parse_configuration(&digest, configuration, 0).unwrap().document.architecture().to_string(), "amd64");
+}
