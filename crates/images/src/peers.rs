@@ -315,8 +315,16 @@ async fn receive(
 impl ImageStore {
     /// Gets images of tasks from other hosts from now on.
     pub fn share_with(&self, peers: Arc<dyn Peers>) {
-        // The first one stays.
-        let _ = self.inner.peers.set(peers);
+        *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
+    }
+
+    /// This host has left its cluster.
+    pub fn stop_sharing(&self) {
+        *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    pub(super) fn peers(&self) -> Option<Arc<dyn Peers>> {
+        self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Gets a blob of an image from other hosts alone, and stores it. It is not unpacked. Pin or lease it first. `bytes` is its
@@ -326,7 +334,7 @@ impl ImageStore {
     /// When no host sends it, or it cannot be stored.
     pub async fn copy_from_peers(&self, image: &Digest, blob: &Digest, bytes: Option<u64>) -> Result<(), PullError> {
         let alone = || nowhere(blob, "this host is in no cluster".to_owned());
-        let peers = self.inner.peers.get().ok_or_else(alone)?;
+        let peers = self.peers().ok_or_else(alone)?;
         let wanted = Wanted { image: image.clone(), blob: blob.clone() };
         let arrival = Arc::new(self.inner.arrivals.begin(image, blob));
         let mut passed = Vec::new();

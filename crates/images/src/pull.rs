@@ -251,8 +251,8 @@ impl ImageStore {
             return Ok(image);
         }
         let session = Session::new(&self.inner.registries, reference, credentials);
-        let peers = self.inner.peers.get().filter(|_| reach != Reach::Registry);
-        let sources = Sources::new(session, peers, reference.digest(), reach == Reach::Cluster);
+        let peers = self.peers().filter(|_| reach != Reach::Registry);
+        let sources = Sources::new(session, peers.as_ref(), reference.digest(), reach == Reach::Cluster);
         let session = &sources.session;
         let tag = reference.tag().unwrap_or(DEFAULT_TAG);
         let mut lease = self.inner.leases.lease();
@@ -475,6 +475,8 @@ impl ImageStore {
 pub(super) async fn current(session: &Session<'_>, tag: &str) -> Result<Option<Digest>, PullError> {
     match session.head_manifest(tag).await {
         Err(error @ PullError::Registry { .. }) if !error.is_retryable() => Ok(None),
+        // The registry explains its limit in a body, which only GET has.
+        Err(PullError::RateLimited { .. }) => Ok(None),
         answer => answer,
     }
 }

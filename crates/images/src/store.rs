@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use oci_spec::image::ImageConfiguration;
 
@@ -208,7 +208,7 @@ pub(super) struct Inner {
     /// Blobs that are being received for images of tasks.
     pub(super) arrivals: Arrivals,
     /// Other hosts that have images.
-    pub(super) peers: OnceLock<Arc<dyn Peers>>,
+    pub(super) peers: Mutex<Option<Arc<dyn Peers>>>,
 }
 
 impl ImageStore {
@@ -251,7 +251,7 @@ impl ImageStore {
             platform,
             teller: Teller::default(),
             arrivals: Arrivals::default(),
-            peers: OnceLock::new(),
+            peers: Mutex::default(),
         };
         let was_interrupted = inner.deferred.was_interrupted();
         if inner.collecting().exists() || was_interrupted {

@@ -703,3 +703,66 @@ async fn a_refresh_token_follows_no_redirect_to_another_host() {
     assert_eq!(tokens.seen("/token")[0].method, "POST");
     assert!(other.seen("/token").is_empty());
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_silent_mirror_costs_one_timeout_for_all_pulls() {
+    let origin = fake(&[&small_image("mirrored")]);
+    let silent_mirror = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+    let timeout = std::time::Duration::from_secs(1);
+    let mut config = RegistryConfig { connect_timeout: timeout, stall_timeout: timeout, ..quick() };
+    config.mirrors.insert(origin.address.to_string(), vec![format!("http://{}", silent_mirror.local_addr().unwrap())]);
+    let root = tempfile::tempdir().unwrap();
+    let store = ImageStore::open(root.path(), config).unwrap();
+    for _ in 0..2 {
+        pull(&store, &format!("{}/app", origin.address)).await.unwrap();
+    }
+    silent_mirror.set_nonblocking(true).unwrap();
+    assert_eq!(silent_mirror.incoming().map_while(Result::ok).count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_long_rate_limit_is_reported_at_once_with_its_text() {
+    let root = tempfile::tempdir().unwrap();
+    let store = store(root.path());
+    for retry_after in ["21600", "Fri, 01 Jan 2100 00:00:00 GMT"] {
+        let registry = FakeRegistry::start(move |_| Answer {
+            status: 429,
+            headers: vec![("Retry-After".into(), retry_after.into())],
+            body: br#"{"errors":[{"code":"TOOMANYREQUESTS","message":"100 pulls a day"}]}"#.to_vec(),
+            ..Answer::default()
+        });
+        let error = pull(&store, &format!("{}/app", registry.address)).await.unwrap_err().to_string();
+        assert!(error.contains("retry in") && error.contains("100 pulls a day"), "{error}");
+        assert!(registry.seen("/manifests/").len() <= 2, "HEAD and GET");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_empty_token_gives_way_to_the_access_token() {
+    let tokens = FakeRegistry::start(|_| Answer {
+        status: 200,
+        body: br#"{"token":"","access_token":"good"}"#.to_vec(),
+        ..Answer::default()
+    });
+    let (inner, challenge) =
+        (contents(&[&small_image("token")]), format!("Bearer realm=\"http://{}\"", tokens.address));
+    let registry = FakeRegistry::start(move |request| match request.headers.get("authorization") {
+        Some(given) if given == "Bearer good" => inner(request),
+        _ => Answer { status: 401, headers: vec![("WWW-Authenticate".into(), challenge.clone())], ..Answer::default() },
+    });
+    let root = tempfile::tempdir().unwrap();
+    pull(&store(root.path()), &format!("{}/app", registry.address)).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_layer_may_lack_its_last_padding_but_no_content() {
+    let whole = archive(&[("note", b"whole")]);
+    let root = tempfile::tempdir().unwrap();
+    let store = store(root.path());
+    for (length, expected) in [(516, None), (517, Some("whole")), (600, Some("whole"))] {
+        let layer = whole[..length].to_vec();
+        let registry = fake(&[&image("unpadded", &[(gzip(&layer), &layer)])]);
+        let pulled = pull(&store, &format!("{}/app", registry.address)).await.ok();
+        assert_eq!(pulled.map(|image| text(&files_of(&store, &image, 0).join("note"))).as_deref(), expected);
+    }
+}

@@ -5,7 +5,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use reqwest::Url;
+use rustls::ClientConfig;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 
+use super::mirror_backoff::MirrorBackoff;
+use super::session::is_loopback;
+use super::{no_proxy, tls};
 use stack_oci::document::Platform;
 
 /// What an operator says about registries.
@@ -76,6 +82,9 @@ pub enum RegistryConfigError {
         /// Its path.
         path: PathBuf,
     },
+    /// A configured CA certificate is malformed.
+    #[error("cannot use the certificate authorities for registries")]
+    Tls(#[source] rustls::Error),
     /// No HTTP client can be made.
     #[error("cannot set up HTTP over TLS")]
     Client(#[source] reqwest::Error),
@@ -85,7 +94,9 @@ pub enum RegistryConfigError {
 #[derive(Debug, Clone)]
 pub struct Registries {
     pub(super) config: RegistryConfig,
-    pub(super) mirrors: BTreeMap<String, Vec<Url>>,
+    pub(super) mirrors: BTreeMap<String, Vec<(Url, MirrorBackoff)>>,
+    /// The variable `NO_PROXY`.
+    no_proxy: String,
     /// For answers, each part of which comes soon.
     pub(super) receiving: Clients,
     /// For long bodies, while which nothing comes: whoever sends them sees whether they stand still.
@@ -105,7 +116,7 @@ pub(super) enum Trust {
 #[derive(Debug, Clone)]
 pub(super) struct Clients {
     proxied: reqwest::Client,
-    /// For loopback addresses, which no proxy reaches.
+    /// For loopback addresses, which no proxy reaches, and for `NO_PROXY`.
     direct: reqwest::Client,
     /// The same two for insecure registries.
     trusting_proxied: reqwest::Client,
@@ -115,19 +126,19 @@ pub(super) struct Clients {
 impl Clients {
     fn new(
         config: &RegistryConfig,
-        authorities: &[reqwest::Certificate],
+        tls: &ClientConfig,
         patience: Option<Duration>,
     ) -> Result<Self, RegistryConfigError> {
         Ok(Self {
-            proxied: client(config, authorities, patience, false, Trust::Authorities)?,
-            direct: client(config, authorities, patience, true, Trust::Authorities)?,
-            trusting_proxied: client(config, authorities, patience, false, Trust::Anybody)?,
-            trusting_direct: client(config, authorities, patience, true, Trust::Anybody)?,
+            proxied: client(config, tls, patience, false, Trust::Authorities)?,
+            direct: client(config, tls, patience, true, Trust::Authorities)?,
+            trusting_proxied: client(config, tls, patience, false, Trust::Anybody)?,
+            trusting_direct: client(config, tls, patience, true, Trust::Anybody)?,
         })
     }
 
-    pub(super) fn to(&self, is_loopback: bool, trust: Trust) -> &reqwest::Client {
-        match (is_loopback, trust) {
+    pub(super) fn to(&self, is_direct: bool, trust: Trust) -> &reqwest::Client {
+        match (is_direct, trust) {
             (false, Trust::Authorities) => &self.proxied,
             (true, Trust::Authorities) => &self.direct,
             (false, Trust::Anybody) => &self.trusting_proxied,
@@ -159,7 +170,7 @@ impl Registries {
                 if !good {
                     return Err(bad());
                 }
-                urls.push(url);
+                urls.push((url, MirrorBackoff::default()));
             }
             mirrors.insert(registry.clone(), urls);
         }
@@ -167,7 +178,7 @@ impl Registries {
         for path in &config.certificate_authorities {
             let text =
                 std::fs::read(path).map_err(|source| RegistryConfigError::Unreadable { path: path.clone(), source })?;
-            let found = reqwest::Certificate::from_pem_bundle(&text).unwrap_or_default();
+            let found = CertificateDer::pem_slice_iter(&text).collect::<Result<Vec<_>, _>>().unwrap_or_default();
             if found.is_empty() {
                 return Err(RegistryConfigError::NoCertificate { path: path.clone() });
             }
@@ -175,42 +186,41 @@ impl Registries {
         }
         // Whoever installed a provider before has chosen the same one; the first stays.
         let _ = rustls::crypto::ring::default_provider().install_default();
-        let receiving = Clients::new(&config, &authorities, Some(config.stall_timeout))?;
-        let sending = Clients::new(&config, &authorities, None)?;
-        Ok(Self { config, mirrors, receiving, sending })
+        let tls = tls::client_config(authorities).map_err(RegistryConfigError::Tls)?;
+        let receiving = Clients::new(&config, &tls, Some(config.stall_timeout))?;
+        let sending = Clients::new(&config, &tls, None)?;
+        let variable = |name| std::env::var(name).ok().filter(|list| !list.is_empty());
+        let no_proxy = variable("NO_PROXY").or_else(|| variable("no_proxy")).unwrap_or_default();
+        Ok(Self { config, mirrors, no_proxy, receiving, sending })
+    }
+
+    /// Whether requests for this URL bypass the proxy.
+    pub(super) fn is_direct(&self, url: &Url) -> bool {
+        is_loopback(url) || no_proxy::exempts(&self.no_proxy, url)
     }
 }
 
 fn client(
     config: &RegistryConfig,
-    authorities: &[reqwest::Certificate],
+    tls: &ClientConfig,
     patience: Option<Duration>,
     direct: bool,
     trust: Trust,
 ) -> Result<reqwest::Client, RegistryConfigError> {
-    let builder = || {
-        let builder = reqwest::Client::builder()
-            .user_agent(concat!("stack/", env!("CARGO_PKG_VERSION")))
-            // Redirects are followed here, one by one, so that no authorization goes to another host.
-            .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(config.connect_timeout)
-            .tls_danger_accept_invalid_certs(trust == Trust::Anybody)
-            .pool_idle_timeout(Duration::from_secs(30));
-        let builder = match patience {
-            Some(patience) => builder.read_timeout(patience),
-            None => builder,
-        };
-        if direct { builder.no_proxy() } else { builder }
+    let builder = reqwest::Client::builder()
+        .user_agent(concat!("stack/", env!("CARGO_PKG_VERSION")))
+        // Redirects are followed here, one by one, so that no authorization goes to another host.
+        .redirect(reqwest::redirect::Policy::none())
+        .connect_timeout(config.connect_timeout)
+        .pool_idle_timeout(Duration::from_secs(30));
+    let builder = match patience {
+        Some(patience) => builder.read_timeout(patience),
+        None => builder,
     };
-    match builder().tls_certs_merge(authorities.iter().cloned()).build() {
-        Ok(client) => Ok(client),
-        Err(error) => {
-            // A host without any system authorities can still speak to those registries that were configured.
-            tracing::warn!(
-                error = &error as &dyn std::error::Error,
-                "the system's certificate authorities cannot be used; install the package ca-certificates"
-            );
-            builder().tls_certs_only(authorities.iter().cloned()).build().map_err(RegistryConfigError::Client)
-        }
-    }
+    let builder = match trust {
+        Trust::Authorities => builder.tls_backend_preconfigured(tls.clone()),
+        Trust::Anybody => builder.tls_danger_accept_invalid_certs(true),
+    };
+    let builder = if direct { builder.no_proxy() } else { builder };
+    builder.build().map_err(RegistryConfigError::Client)
 }

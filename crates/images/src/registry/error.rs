@@ -1,5 +1,7 @@
 //! Errors of registries, for people.
 
+use std::time::Duration;
+
 use super::credential_program::HelperError;
 use crate::content::store::ContentError;
 use crate::layer::LayerError;
@@ -65,11 +67,15 @@ pub enum PullError {
         /// The reason, for people.
         reason: String,
     },
-    /// Too many questions.
-    #[error("{registry} answers no more questions for now (too many requests)")]
+    /// Status 429.
+    #[error("{registry} limits the rate of requests (too many requests{}){}", retry_in(*retry_after), said(detail))]
     RateLimited {
         /// The registry.
         registry: String,
+        /// Its `Retry-After`; zero without one.
+        retry_after: Duration,
+        /// What it says, cut to a readable length.
+        detail: String,
     },
     /// No connection, or it breaks off again and again.
     #[error("cannot reach {registry}")]
@@ -158,6 +164,10 @@ pub enum PullError {
     /// The work was stopped because this program ends.
     #[error("pulling was interrupted")]
     Interrupted,
+}
+
+fn retry_in(pause: Duration) -> String {
+    if pause.is_zero() { String::new() } else { format!(", retry in {} s", pause.as_secs()) }
 }
 
 /// A registry's own words behind ours.

@@ -6,7 +6,6 @@ use reqwest::Url;
 use reqwest::header::LOCATION;
 
 use super::config::Trust;
-use super::session::is_loopback;
 use crate::store::ImageStore;
 
 /// The most redirects.
@@ -62,7 +61,7 @@ impl ImageStore {
             if !matches!(url.scheme(), "http" | "https") {
                 return Err(FetchError::Address);
             }
-            let client = self.inner.registries.receiving.to(is_loopback(&url), Trust::Authorities);
+            let client = self.inner.registries.receiving.to(self.inner.registries.is_direct(&url), Trust::Authorities);
             let request = match ask.body {
                 None => client.get(url.clone()),
                 Some(body) => client.post(url.clone()).body(body.to_vec()),

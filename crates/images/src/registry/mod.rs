@@ -6,8 +6,11 @@ mod config;
 mod credential_program;
 mod error;
 mod fetch;
+mod mirror_backoff;
+mod no_proxy;
 mod search;
 mod session;
+mod tls;
 mod upload;
 
 pub use config::{Registries, RegistryConfig, RegistryConfigError};

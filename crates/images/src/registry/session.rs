@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use base64::Engine as _;
 use reqwest::header::{
@@ -16,6 +16,7 @@ use super::challenge::{self, Challenge};
 use super::config::{Registries, Trust};
 use super::credential_program::Helper;
 use super::error::PullError;
+use super::mirror_backoff::MirrorBackoff;
 use crate::stream::ChannelWriter;
 use stack_oci::Digest;
 use stack_oci::document::{DOCKER_LIST, DOCKER_MANIFEST, MANIFEST_LIMIT, OCI_INDEX, OCI_MANIFEST};
@@ -81,6 +82,8 @@ pub(super) struct Endpoint {
     /// The program that knows credentials of this registry, where none were given.
     helper: Option<Helper>,
     authorization: Mutex<Option<HeaderValue>>,
+    /// Only a mirror has one.
+    backoff: Option<MirrorBackoff>,
 }
 
 /// What stands in the way of an answer.
@@ -99,8 +102,9 @@ impl<'a> Session<'a> {
             .get(registry)
             .into_iter()
             .flatten()
-            .map(|mirror| {
-                Endpoint::new(format!("the mirror {}", mirror.host_str().unwrap_or("")), vec![mirror.clone()], None)
+            .map(|(mirror, backoff)| Endpoint {
+                backoff: Some(backoff.clone()),
+                ..Endpoint::new(format!("the mirror {}", mirror.host_str().unwrap_or("")), vec![mirror.clone()], None)
             })
             .collect();
         let host = if registry == DEFAULT_REGISTRY { DEFAULT_REGISTRY_HOST } else { registry };
@@ -421,20 +425,40 @@ impl<'a> Session<'a> {
                 headers.insert(name, value);
             }
         }
-        let mut failures = 0;
-        loop {
-            let failure = match self.ask(endpoint, &method, path, &headers, None, what).await {
+        if endpoint.backoff.as_ref().is_some_and(MirrorBackoff::is_active) {
+            return Err(PullError::Unreachable {
+                registry: endpoint.shown.clone(),
+                source: "it failed a moment ago".into(),
+            });
+        }
+        let (config, started, mut failures) = (&self.registries.config, Instant::now(), 0);
+        let error = loop {
+            let (error, pause) = match self.ask(endpoint, &method, path, &headers, None, what).await {
                 Ok(answer) => return Ok(answer),
-                Err(Failure::Final(error)) => return Err(error),
+                Err(Failure::Final(error)) => break error,
                 Err(Failure::Passing(error, pause)) => (error, pause),
             };
             failures += 1;
-            if failures >= self.registries.config.attempts.max(1) {
-                return Err(failure.0);
+            // After a mirror comes another endpoint, so it is worth one timeout and no more.
+            let is_slow_mirror = endpoint.backoff.is_some() && started.elapsed() + pause >= config.connect_timeout;
+            if failures >= config.attempts.max(1) || is_slow_mirror {
+                break error;
             }
-            tracing::debug!(error = &failure.0 as &dyn std::error::Error, failures, "a request will be repeated");
-            tokio::time::sleep(self.pause(failures).max(failure.1.min(LONGEST_PAUSE))).await;
+            tracing::debug!(error = &error as &dyn std::error::Error, failures, "a request will be repeated");
+            tokio::time::sleep(self.pause(failures).max(pause)).await;
+        };
+        match (&endpoint.backoff, &error) {
+            (Some(backoff), PullError::Unreachable { .. }) => {
+                tracing::warn!(error = &error as &dyn std::error::Error, "pulls skip this mirror for a while");
+                backoff.start();
+            }
+            // The mirrors may be the only way, as on a host without internet access.
+            (None, error) if error.is_retryable() => {
+                self.endpoints.iter().filter_map(|mirror| mirror.backoff.as_ref()).for_each(MirrorBackoff::reset);
+            }
+            _ => {}
         }
+        Err(error)
     }
 
     pub(super) fn pause(&self, failures: u32) -> Duration {
@@ -510,8 +534,10 @@ impl<'a> Session<'a> {
         if status.is_success() {
             return Ok(answer);
         }
-        let pause = answer.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let pause = Duration::from_secs(pause.unwrap_or(0));
+        let pause = retry_after(answer.headers()).unwrap_or_default();
+        // A retry before that time would fail again.
+        let passing =
+            |error| if pause > LONGEST_PAUSE { Failure::Final(error) } else { Failure::Passing(error, pause) };
         let detail = async || readable(&read_limited(answer, ANSWER_LIMIT).await.ok().flatten().unwrap_or_default());
         Err(match status.as_u16() {
             401 => Failure::Final(PullError::Unauthorized {
@@ -522,10 +548,10 @@ impl<'a> Session<'a> {
             }),
             403 => Failure::Final(PullError::Denied { registry, what, detail: detail().await }),
             404 => Failure::Final(PullError::NotFound { registry, what }),
-            429 => Failure::Passing(PullError::RateLimited { registry }, pause),
+            429 => passing(PullError::RateLimited { registry, retry_after: pause, detail: detail().await }),
             code => {
                 let error = PullError::Registry { registry, what, status: code, detail: detail().await };
-                if code >= 500 || code == 408 { Failure::Passing(error, pause) } else { Failure::Final(error) }
+                if code >= 500 || code == 408 { passing(error) } else { Failure::Final(error) }
             }
         })
     }
@@ -553,8 +579,10 @@ impl<'a> Session<'a> {
                 true => Trust::Anybody,
                 false => Trust::Authorities,
             };
-            let mut request =
-                clients.to(is_loopback(&url), trust).request(method.clone(), url.clone()).headers(headers.clone());
+            let mut request = clients
+                .to(self.registries.is_direct(&url), trust)
+                .request(method.clone(), url.clone())
+                .headers(headers.clone());
             if let Some(value) = &authorization {
                 request = request.header(AUTHORIZATION, value.clone());
             }
@@ -662,7 +690,8 @@ impl<'a> Session<'a> {
             access_token: Option<String>,
         }
         let token: Option<Token> = text.and_then(|text| serde_json::from_slice(&text).ok());
-        let token = token.and_then(|token| token.token.or(token.access_token));
+        let token =
+            token.and_then(|token| token.token.into_iter().chain(token.access_token).find(|text| !text.is_empty()));
         token.and_then(|token| secret(&format!("Bearer {token}"))).map(Some).ok_or_else(|| {
             Failure::Final(PullError::Registry {
                 registry: endpoint.shown.clone(),
@@ -676,7 +705,14 @@ impl<'a> Session<'a> {
 
 impl Endpoint {
     fn new(shown: String, bases: Vec<Url>, credentials: Option<Credentials>) -> Self {
-        Self { shown, bases: Mutex::new(bases), credentials, helper: None, authorization: Mutex::new(None) }
+        Self {
+            shown,
+            bases: Mutex::new(bases),
+            credentials,
+            helper: None,
+            authorization: Mutex::new(None),
+            backoff: None,
+        }
     }
 
     fn helped_by(self, program: Option<&String>, registry: &str) -> Self {
@@ -703,6 +739,14 @@ fn next_page(headers: &HeaderMap) -> Option<String> {
     let link = headers.get(reqwest::header::LINK)?.to_str().ok()?;
     let (address, rest) = link.split_once('<')?.1.split_once('>')?;
     rest.contains("next").then(|| address.split_once('?').map(|(_, query)| query.to_owned())).flatten()
+}
+
+/// Seconds, or a date (RFC 9110 section 10.2.3).
+fn retry_after(headers: &HeaderMap) -> Option<Duration> {
+    let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
+    let date =
+        || jiff::fmt::rfc2822::parse(text).ok()?.timestamp().duration_since(jiff::Timestamp::now()).try_into().ok();
+    text.parse().ok().map(Duration::from_secs).or_else(date)
 }
 
 /// A header that is never logged.

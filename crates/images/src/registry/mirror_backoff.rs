@@ -1,0 +1,26 @@
+//! Remembers an unreachable mirror, so that its timeout is paid once and not for each manifest and layer.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use super::session::lock;
+
+const BACKOFF: Duration = Duration::from_secs(60);
+
+/// Of one mirror, shared by all pulls.
+#[derive(Debug, Clone, Default)]
+pub(super) struct MirrorBackoff(Arc<Mutex<Option<Instant>>>);
+
+impl MirrorBackoff {
+    pub(super) fn is_active(&self) -> bool {
+        lock(&self.0).is_some_and(|since| since.elapsed() < BACKOFF)
+    }
+
+    pub(super) fn start(&self) {
+        *lock(&self.0) = Some(Instant::now());
+    }
+
+    pub(super) fn reset(&self) {
+        *lock(&self.0) = None;
+    }
+}

@@ -1,0 +1,193 @@
+//! Verification of registries' TLS certificates. Beyond the rules of the public web it takes what private registries have and Docker
+//! accepts: a self-signed CA certificate on the server itself, and P-521 keys.
+
+use std::sync::{Arc, LazyLock};
+
+use p521::ecdsa::signature::hazmat::PrehashVerifier as _;
+use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
+use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::crypto::ring::default_provider;
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
+use rustls::pki_types::{
+    AlgorithmIdentifier, CertificateDer, InvalidSignature, ServerName, SignatureVerificationAlgorithm, UnixTime, alg_id,
+};
+use rustls::server::ParsedCertificate;
+use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
+use stack_oci::Digest;
+
+/// Trusts the CAs of the system and these.
+pub(super) fn client_config(configured: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
+    let system = rustls_native_certs::load_native_certs();
+    if system.certs.is_empty() {
+        tracing::warn!(errors = ?system.errors, "the system's certificate authorities cannot be used; install the package ca-certificates");
+    }
+    let verifier = Verifier::new(system.certs, configured)?;
+    let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
+        .with_safe_default_protocol_versions()?
+        .dangerous()
+        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_no_client_auth();
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(config)
+}
+
+#[derive(Debug)]
+struct Verifier {
+    roots: RootCertStore,
+    /// Of the certificates in `roots`.
+    fingerprints: Vec<Digest>,
+}
+
+impl Verifier {
+    fn new(system: Vec<CertificateDer<'static>>, configured: Vec<CertificateDer<'static>>) -> Result<Self, Error> {
+        let fingerprints = system.iter().chain(&configured).map(|certificate| Digest::of(certificate)).collect();
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(system);
+        configured.into_iter().try_for_each(|certificate| roots.add(certificate))?;
+        Ok(Self { roots, fingerprints })
+    }
+}
+
+impl ServerCertVerifier for Verifier {
+    fn verify_server_cert(
+        &self,
+        leaf: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        name: &ServerName<'_>,
+        _ocsp: &[u8],
+        now: UnixTime,
+    ) -> Result<ServerCertVerified, Error> {
+        let parsed = ParsedCertificate::try_from(leaf)?;
+        if self.fingerprints.contains(&Digest::of(leaf)) {
+            // It needs no chain. `openssl req -x509` marks it as a CA, which a chain may not end with.
+            check_validity(leaf, now)?;
+        } else {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, ALGORITHMS.all)?;
+        }
+        verify_server_name(&parsed, name)?;
+        Ok(ServerCertVerified::assertion())
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls12_signature(message, certificate, signature, &ALGORITHMS)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signature: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        verify_tls13_signature(message, certificate, signature, &ALGORITHMS)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        ALGORITHMS.supported_schemes()
+    }
+}
+
+fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
+    let (_, parsed) = x509_parser::parse_x509_certificate(certificate).map_err(|_| CertificateError::BadEncoding)?;
+    match i64::try_from(now.as_secs()).unwrap_or(i64::MAX) {
+        now if now < parsed.validity().not_before.timestamp() => Err(CertificateError::NotValidYet),
+        now if now > parsed.validity().not_after.timestamp() => Err(CertificateError::Expired),
+        _ => Ok(()),
+    }
+}
+
+/// Those of ring, and P-521.
+static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
+    static WITH_P521: [&dyn SignatureVerificationAlgorithm; 3] = [
+        &P521(&ring::digest::SHA512, alg_id::ECDSA_SHA512),
+        &P521(&ring::digest::SHA384, alg_id::ECDSA_SHA384),
+        &P521(&ring::digest::SHA256, alg_id::ECDSA_SHA256),
+    ];
+    let usual = default_provider().signature_verification_algorithms;
+    WebPkiSupportedAlgorithms {
+        all: [usual.all, &WITH_P521].concat().leak(),
+        mapping: [usual.mapping, &[(SignatureScheme::ECDSA_NISTP521_SHA512, &WITH_P521[..1])]].concat().leak(),
+    }
+});
+
+/// ECDSA on P-521 with one hash function.
+#[derive(Debug)]
+struct P521(&'static ring::digest::Algorithm, AlgorithmIdentifier);
+
+impl SignatureVerificationAlgorithm for P521 {
+    fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
+        let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(key).map_err(|_| InvalidSignature)?;
+        let signature = p521::ecdsa::Signature::from_der(signature).map_err(|_| InvalidSignature)?;
+        // OpenSSL signs with SHA-256 by default, which is too short for the library. Leading zeros keep the number.
+        let mut hash = vec![0; ring::digest::SHA512_OUTPUT_LEN - self.0.output_len()];
+        hash.extend(ring::digest::digest(self.0, message).as_ref());
+        key.verify_prehash(&hash, &signature).map_err(|_| InvalidSignature)
+    }
+
+    fn public_key_alg_id(&self) -> AlgorithmIdentifier {
+        alg_id::ECDSA_P521
+    }
+
+    fn signature_alg_id(&self) -> AlgorithmIdentifier {
+        self.1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+    use std::time::Duration;
+
+    use rustls::pki_types::pem::PemObject as _;
+
+    use super::*;
+
+    /// For `registry.test`, valid for two days. rcgen has no P-521 with ring.
+    fn certificate(directory: &Path, name: &str, curve: &str, more: &str) -> CertificateDer<'static> {
+        let line = format!(
+            "req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -subj /CN={name} \
+             -addext subjectAltName=DNS:registry.test -keyout {name}.key -out {name}.pem {more}"
+        );
+        let made = std::process::Command::new("openssl")
+            .args(line.split_whitespace())
+            .current_dir(directory)
+            .output()
+            .unwrap();
+        assert!(made.status.success(), "{made:?}");
+        CertificateDer::from_pem_file(directory.join(format!("{name}.pem"))).unwrap()
+    }
+
+    fn accepts(trusted: &CertificateDer<'static>, leaf: &CertificateDer<'_>, name: &str, days: i64) -> bool {
+        let now = UnixTime::since_unix_epoch(Duration::from_secs(
+            UnixTime::now().as_secs().saturating_add_signed(days * 86_400),
+        ));
+        let verifier = Verifier::new(Vec::new(), vec![trusted.clone()]).unwrap();
+        verifier.verify_server_cert(leaf, &[], &name.try_into().unwrap(), &[], now).is_ok()
+    }
+
+    #[test]
+    fn a_trusted_self_signed_certificate_counts_for_its_name_and_time() {
+        let directory = tempfile::tempdir().unwrap();
+        let [own, other] = [(); 2].map(|()| certificate(directory.path(), "own", "P-256", ""));
+        assert!(accepts(&own, &own, "registry.test", 0));
+        assert!(!accepts(&own, &other, "registry.test", 0));
+        assert!(!accepts(&own, &own, "other.test", 0));
+        assert!(!accepts(&own, &own, "registry.test", 3) && !accepts(&own, &own, "registry.test", -1));
+    }
+
+    #[test]
+    fn a_ca_may_have_a_p521_key() {
+        let directory = tempfile::tempdir().unwrap();
+        let [namesake, ca] = [(); 2].map(|()| certificate(directory.path(), "ca", "P-521", ""));
+        for hash in ["sha256", "sha384", "sha512"] {
+            let signed = format!("-{hash} -CA ca.pem -CAkey ca.key -addext basicConstraints=CA:FALSE");
+            let leaf = certificate(directory.path(), "leaf", "P-256", &signed);
+            assert!(accepts(&ca, &leaf, "registry.test", 0), "{hash}");
+            assert!(!accepts(&namesake, &leaf, "registry.test", 0), "{hash}");
+        }
+    }
+}
