@@ -27,7 +27,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::Request;
-use axum::http::{HeaderName, HeaderValue, Uri, header};
+use axum::http::{HeaderName, HeaderValue, Uri, Version, header};
 use axum::response::{IntoResponse, Response};
 use stack_build::Builder;
 use stack_buildkit::Buildkit;
@@ -75,6 +75,7 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
     let server = HeaderValue::from_str(&format!("stack/{} (linux)", daemon.version))
         .unwrap_or_else(|_| HeaderValue::from_static("stack (linux)"));
     let buildkit = Buildkit::new(builder.clone(), daemon.version.clone());
+    let grpc = buildkit.routes().into_axum_router();
     let asked = Arc::clone(&cluster);
     let routes = routes::routes().with_state(Daemon {
         engine,
@@ -88,9 +89,12 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
     });
     Router::new().fallback(move |request: Request| {
         let (routes, server, cluster) = (routes.clone(), server.clone(), Arc::clone(&asked));
-        let request = request.map(leftover::taken);
+        let grpc = is_grpc(&request).then(|| grpc.clone());
         async move {
-            let mut response = answer(routes, request).await;
+            if let Some(grpc) = grpc {
+                return grpc.oneshot(request).await.into_response();
+            }
+            let mut response = answer(routes, request.map(leftover::taken)).await;
             let part = match cluster.part().await {
                 Part::None => "inactive",
                 Part::Worker => "active/worker",
@@ -109,6 +113,16 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
             response
         }
     })
+}
+
+/// Newer clients call BuildKit on the socket itself instead of upgrading `POST /grpc`.
+fn is_grpc(request: &Request) -> bool {
+    request.version() == Version::HTTP_2
+        && request
+            .headers()
+            .get(header::CONTENT_TYPE)
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))
+        && request.extensions().get::<reading::ReadOnly>().is_none()
 }
 
 /// Takes the version off the path, then routes.

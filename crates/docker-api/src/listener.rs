@@ -157,7 +157,12 @@ impl Heads {
 
     fn brings_more(&self) -> bool {
         let length = self.line.strip_prefix(b"content-length:").map(|value| value.trim_ascii() != b"0");
-        length.unwrap_or(false) || self.line.starts_with(b"transfer-encoding:") || self.line.starts_with(b"upgrade:")
+        // Binary frames follow the preface of HTTP/2.
+        let is_http2 = self.line == b"pri * http/2.0";
+        is_http2
+            || length.unwrap_or(false)
+            || self.line.starts_with(b"transfer-encoding:")
+            || self.line.starts_with(b"upgrade:")
     }
 }
 
@@ -188,6 +193,12 @@ mod tests {
         for at in [1, 7, 1000] {
             assert_eq!(passed(&format!("{get}{get}{post}{get}"), at), format!("{written}{written}{sent}{get}"));
         }
+    }
+
+    #[test]
+    fn frames_of_http2_stay() {
+        let text = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\"<>";
+        assert_eq!(passed(text, 5), text);
     }
 
     proptest! {

@@ -68,6 +68,7 @@ mod tests {
             "/images/get",
             "/v1.41/images/team/app:1/get",
             "/swarm/unlockkey",
+            "/moby.buildkit.v1.Control/Solve",
             "/images/app/%67et",
             "/images/app%2Fget",
             "/images/search",
