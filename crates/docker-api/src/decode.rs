@@ -5,10 +5,12 @@ pub mod create;
 pub mod image;
 pub mod json;
 pub mod network;
+mod timestamp;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use jiff::tz::TimeZone;
 use serde::Deserialize;
 
 /// Why a query cannot be understood.
@@ -132,16 +134,14 @@ impl Parameters {
     /// A moment, in nanoseconds since the Unix epoch: a time (RFC 3339, or seconds with decimals), or a span before now.
     pub fn moment(&self, name: &'static str, now: jiff::Timestamp) -> Result<Option<u64>, DecodeError> {
         let Some(value) = self.text(name) else { return Ok(None) };
-        let nanoseconds = |time: jiff::Timestamp| u64::try_from(time.as_nanosecond()).ok();
-        let time = || value.parse::<jiff::Timestamp>().ok().and_then(nanoseconds);
-        let span = || {
-            let span = value.parse::<jiff::SignedDuration>().ok()?;
-            now.checked_sub(span).ok().and_then(nanoseconds)
+        let time = || {
+            timestamp::parse(value, now, &TimeZone::system())
+                .map(|time| u64::try_from(time.as_nanosecond().max(0)).unwrap_or(u64::MAX))
         };
         match self.time(name) {
             Ok(Some(time)) => Ok(Some(time)),
             Ok(None) => Ok(Some(0)),
-            Err(wrong) => time().or_else(span).map(Some).ok_or(wrong),
+            Err(wrong) => time().map(Some).ok_or(wrong),
         }
     }
 
@@ -213,20 +213,21 @@ impl Filters {
         self.values("label").iter().all(has) && !self.values("label!").iter().any(has)
     }
 
-    /// The filter `until`, in seconds since the Unix epoch: a time (RFC 3339 or seconds), or a span before now such as `24h`.
+    /// The filter `until`: a date, a time, Unix seconds, or a span before now such as `24h`. Of several the earliest counts.
     ///
     /// # Errors
     /// When it is none of these.
+    pub fn until_time(&self) -> Result<Option<jiff::Timestamp>, DecodeError> {
+        let times = self.values("until").iter().map(|text| {
+            timestamp::parse(text, jiff::Timestamp::now(), &TimeZone::system())
+                .ok_or_else(|| DecodeError::FilterValue { name: "until", value: short(text) })
+        });
+        Ok(times.collect::<Result<Vec<_>, _>>()?.into_iter().min())
+    }
+
+    /// The same in whole seconds since the Unix epoch.
     pub fn until(&self) -> Result<Option<i64>, DecodeError> {
-        let Some(text) = self.values("until").first() else { return Ok(None) };
-        let seconds = text.parse::<i64>().ok();
-        let time = || text.parse::<jiff::Timestamp>().ok().map(jiff::Timestamp::as_second);
-        let span = || {
-            let span = text.parse::<jiff::SignedDuration>().ok()?;
-            jiff::Timestamp::now().checked_sub(span).ok().map(jiff::Timestamp::as_second)
-        };
-        let found = seconds.or_else(time).or_else(span);
-        found.map(Some).ok_or_else(|| DecodeError::FilterValue { name: "until", value: short(text) })
+        Ok(self.until_time()?.map(jiff::Timestamp::as_second))
     }
 }
 

@@ -161,6 +161,25 @@ pub enum ApiError {
     /// An image could not be pulled.
     #[error(transparent)]
     Pull(#[from] PullError),
+    /// A registry refuses a pull. Clients look for these words: docker-py raises `ImageNotFound`.
+    #[error("pull access denied for {name}, repository does not exist or may require 'docker login'")]
+    PullDenied {
+        /// The repository.
+        name: String,
+        /// The registry's response.
+        source: Box<PullError>,
+    },
+    /// A registry does not have the tag or digest.
+    #[error("manifest for {name} not found: manifest unknown")]
+    ManifestUnknown {
+        /// The reference.
+        name: String,
+        /// The registry's response.
+        source: Box<PullError>,
+    },
+    /// A start of a paused container.
+    #[error("cannot start a paused container, try unpause instead")]
+    StartPaused,
     /// A registry could not be searched.
     #[error("{}", search_text(.0))]
     Search(#[source] PullError),
@@ -433,7 +452,8 @@ impl ApiError {
                 ClusterError::Unreachable(_) => StatusCode::INTERNAL_SERVER_ERROR,
             },
             Self::Version(_) | Self::Decode(_) | Self::AmbiguousContainer { .. } => StatusCode::BAD_REQUEST,
-            Self::NotRunning { .. } => StatusCode::CONFLICT,
+            Self::NotRunning { .. } | Self::StartPaused => StatusCode::CONFLICT,
+            Self::PullDenied { .. } | Self::ManifestUnknown { .. } => StatusCode::NOT_FOUND,
             Self::NoSuchPath { .. } => StatusCode::NOT_FOUND,
             Self::Commit(error) => match error {
                 CommitError::Missing { .. } | CommitError::Image(ImageCommitError::Base(_)) => StatusCode::NOT_FOUND,
@@ -554,7 +574,7 @@ impl ApiError {
             },
             Self::Remove(error) => match error {
                 RemoveError::Missing { .. } => StatusCode::NOT_FOUND,
-                RemoveError::Running { .. } => StatusCode::CONFLICT,
+                RemoveError::Running { .. } | RemoveError::Restarting { .. } => StatusCode::CONFLICT,
                 RemoveError::Stop { source, .. } => stop_status(source),
                 RemoveError::Left { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             },
@@ -704,7 +724,9 @@ pub use stack_faults::full_text;
 impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (status, message) = (self.status(), self.full_text());
-        if status.is_server_error() && !matches!(self, Self::NotSupported { .. } | Self::NoManager | Self::WorkerNode) {
+        if status.is_server_error()
+            && !matches!(self, Self::NotSupported { .. } | Self::NoManager | Self::WorkerNode | Self::Swarm(_))
+        {
             tracing::warn!(%status, message, "a request of a Docker client failed");
         }
         (status, Json(ErrorResponse { message })).into_response()

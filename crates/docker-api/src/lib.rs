@@ -12,6 +12,7 @@ mod error;
 mod frame;
 mod host;
 mod leftover;
+mod lineage;
 mod listener;
 mod names;
 mod reading;

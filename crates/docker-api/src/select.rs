@@ -1,11 +1,17 @@
 //! Pure. Selects containers by id, name or filter.
 
+use std::collections::HashMap;
+
 use regex::RegexBuilder;
-use stack_engine::container::{Container, ContainerMountSource, ContainerState, Health};
+use stack_engine::container::{Container, ContainerMountSource, ContainerState, Health, NetworkMode};
+use stack_engine::image::Image;
+use stack_engine::network::NetworkRecord;
 
 use crate::decode::{DecodeError, Filters, Parameters};
+use crate::encode::network::between_id;
 use crate::encode::text::{familiar, identifier};
 use crate::error::ApiError;
+use crate::lineage::descends_from;
 
 /// The container with this id, this name, or whose id begins so, in this order, as Docker looks for it. `all`: those that there
 /// are, or as many of them as the text may mean.
@@ -44,6 +50,10 @@ pub struct ListRequest {
     filters: Filters,
     names: Vec<Pattern>,
     ids: Vec<Pattern>,
+    /// Digests of the images that the filter `ancestor` means.
+    descendants: Vec<String>,
+    /// Ids of the host's networks, by name.
+    network_ids: HashMap<String, String>,
 }
 
 /// A word, or an expression that matches it.
@@ -109,8 +119,48 @@ impl ListRequest {
         // Who asks for the newest few or for states means all containers, not only those that run.
         let all = parameters.flag("all")
             || limit.is_some()
-            || ["status", "exited", "before", "since"].iter().any(|name| !filters.values(name).is_empty());
-        Ok(Self { all, limit, filters, names, ids })
+            || ["status", "exited"].iter().any(|name| !filters.values(name).is_empty());
+        Ok(Self { all, limit, filters, names, ids, descendants: Vec::new(), network_ids: HashMap::new() })
+    }
+
+    /// Whether a filter names images or networks.
+    pub fn needs_lookup(&self) -> bool {
+        self.filters.names().any(|name| ["ancestor", "network"].contains(&name))
+    }
+
+    /// Lets the filter `network` match ids.
+    pub fn resolve_networks(&mut self, all: &[NetworkRecord]) {
+        self.network_ids = all.iter().map(|network| (network.name.clone(), network.id.clone())).collect();
+    }
+
+    /// Lets the filter `ancestor` match ids and derived images.
+    pub fn resolve_ancestors(&mut self, all: &[Image], find: impl Fn(&str) -> Option<Image>) {
+        for ancestor in self.filters.values("ancestor").iter().filter_map(|name| find(name)) {
+            let derived = all.iter().filter(|image| descends_from(image, &ancestor));
+            self.descendants.extend(derived.map(|image| image.digest.to_string()));
+        }
+    }
+
+    /// `wanted`: the name of a network, or the beginning of its id.
+    fn is_on_network(&self, container: &Container, wanted: &str) -> bool {
+        let is = |name: &str, is_overlay: bool| {
+            let id = || match self.network_ids.get(name) {
+                _ if is_overlay => between_id(name),
+                Some(id) => id.clone(),
+                None => identifier("network", name),
+            };
+            name == wanted || id().starts_with(wanted)
+        };
+        let config = &container.config;
+        match config.network_mode {
+            NetworkMode::None => is("none", false),
+            NetworkMode::Host => is("host", false),
+            NetworkMode::Container(_) => false,
+            NetworkMode::Networks => {
+                config.networks.iter().any(|network| is(&network.name, network.between_hosts))
+                    || config.overlays.iter().any(|overlay| is(&overlay.network, true))
+            }
+        }
     }
 
     /// The containers that are meant, the newest first.
@@ -169,12 +219,7 @@ impl ListRequest {
             && any("health", &|value| value == health)
             && any("is-task", &|value| matches!(value, "1" | "true") == task)
             && any("isolation", &|value| value == "default")
-            && any("network", &|value| {
-                config
-                    .networks
-                    .iter()
-                    .any(|network| network.name == value || identifier("network", &network.name) == value)
-            })
+            && any("network", &|value| self.is_on_network(container, value))
             && any("volume", &|value| {
                 config.mounts.iter().any(|mount| {
                     mount.target == value
@@ -196,7 +241,9 @@ impl ListRequest {
             && any("ancestor", &|value| {
                 let digest = value.strip_prefix("sha256:").unwrap_or(value);
                 let own = container.image_digest.strip_prefix("sha256:").unwrap_or(&container.image_digest);
-                familiar(&full_name(value)) == image || (digest.len() >= 12 && own.starts_with(digest))
+                self.descendants.contains(&container.image_digest)
+                    || familiar(&full_name(value)) == image
+                    || (digest.len() >= 12 && own.starts_with(digest))
             })
     }
 }
@@ -247,7 +294,7 @@ mod tests {
         assert_eq!(list(&[("filters", r#"{"name":["("]}"#)]), Vec::<String>::new());
         assert_eq!(list(&[("filters", r#"{"exited":["3"]}"#)]), ["db"]);
         assert_eq!(
-            list(&[("filters", r#"{"since":["web"]}"#)]),
+            list(&[("all", "1"), ("filters", r#"{"since":["web"]}"#)]),
             ["db", "new"].map(str::to_owned).into_iter().rev().collect::<Vec<_>>()
         );
         assert_eq!(list(&[("all", "1"), ("filters", r#"{"ancestor":["made:1"]}"#)]), ["new", "db", "web"]);

@@ -169,6 +169,8 @@ struct Data {
     paused: bool,
     /// It will be started again by its policy.
     pending: Option<tokio::task::AbortHandle>,
+    /// The exit before the last start, if the restart policy made that start.
+    restarted_after: Option<ExitStatus>,
     /// The pause before it was last started again.
     last_pause: Option<Duration>,
 }
@@ -192,6 +194,7 @@ impl Slot {
             notes: Vec::new(),
             paused: false,
             pending: None,
+            restarted_after: None,
             last_pause: None,
         };
         let running = matches!(state, ContainerState::Running { .. });
@@ -482,26 +485,28 @@ impl Engine {
         let began = std::time::Instant::now();
         let slot = self.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
-        match slot.current() {
-            ContainerState::Created | ContainerState::Exited(_) => {}
+        if again && locked(&slot.data).pending.is_none() {
+            // A stop, kill or start was quicker.
+            return Ok(());
+        }
+        let last_exit = match slot.current() {
+            ContainerState::Created => None,
+            ContainerState::Exited(status) => Some(status),
             ContainerState::Running { .. } | ContainerState::Starting => {
                 return Err(StartError::State { id: id.clone(), state: "running" });
             }
             ContainerState::Removing => return Err(StartError::State { id: id.clone(), state: "being removed" }),
-        }
-        if let Some(pending) = locked(&slot.data).pending.take() {
-            pending.abort();
-        }
+        };
         let mut record = (*slot.record()).clone();
-        if again && record.stopped {
-            // Somebody was quicker.
-            return Ok(());
-        }
         record.starts += 1;
         record.restarts = if again { record.restarts.saturating_add(1) } else { 0 };
         record.stopped = false;
         record.state = RecordedState::Started;
+        locked(&slot.data).restarted_after = last_exit.filter(|_| again);
         slot.set(ContainerState::Starting);
+        if let Some(pending) = locked(&slot.data).pending.take() {
+            pending.abort();
+        }
         let mut notes = Vec::new();
         // Its overlay is mounted once at a time.
         crash_point!("start.decided");
@@ -539,12 +544,12 @@ impl Engine {
                     error: Some(error.full_text()),
                 };
                 slot.waiting.dismiss();
-                self.record_end(&slot, status.clone()).await;
-                drop(alone);
-                self.remove_if_asked(&slot);
                 if again {
                     self.restart_by_policy(&slot, &status);
                 }
+                self.record_end(&slot, status).await;
+                drop(alone);
+                self.remove_if_asked(&slot);
                 Err(error)
             }
         }
@@ -600,6 +605,9 @@ impl Engine {
         let _turn = slot.turn.lock().await;
         if matches!(slot.current(), ContainerState::Running { .. } | ContainerState::Starting) {
             return Err(RemoveError::Running { name: slot.record().name() });
+        }
+        if !options.force && locked(&slot.data).pending.is_some() {
+            return Err(RemoveError::Restarting { name: slot.record().name() });
         }
         if let Some(pending) = locked(&slot.data).pending.take() {
             pending.abort();
@@ -658,11 +666,16 @@ impl Engine {
     }
 
     fn view(&self, slot: &Slot) -> Container {
-        let state = slot.current();
         let data = locked(&slot.data);
+        // From its exit until its program runs again it is restarting, without a gap that a poller could take for the end.
+        let (state, restarting) = match (slot.current(), &data.restarted_after) {
+            (ContainerState::Starting, Some(exit)) => (ContainerState::Exited(exit.clone()), true),
+            (state @ ContainerState::Exited(_), _) => (state, data.pending.is_some()),
+            (state, _) => (state, false),
+        };
         let record = Arc::clone(&data.record);
         let (health, mut notes) = (data.health.clone(), data.notes.clone());
-        let (paused, restarting) = (data.paused, data.pending.is_some());
+        let paused = data.paused;
         drop(data);
         notes.extend(slot.log_troubles());
         let attachment = self.inner.launcher.networking.networks.attachment(record.id.as_str()).unwrap_or_default();

@@ -179,6 +179,7 @@ impl Subject {
                     all.entry(network.name.clone()).or_insert_with(|| EndpointSettings {
                         network_id: Some(self.asked_id(network)),
                         aliases: Some(network.aliases.clone()),
+                        mac_address: Some(network.mac.map(|mac| mac.to_string()).unwrap_or_default()),
                         ..unattached()
                     });
                 }

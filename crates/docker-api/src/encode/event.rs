@@ -60,6 +60,7 @@ fn of_container(kind: &EventKind) -> Vec<(String, Attributes)> {
         EventKind::Archived => plain("archive-path"),
         EventKind::Extracted => plain("extract-to-dir"),
         EventKind::Exported => plain("export"),
+        EventKind::Top => plain("top"),
         EventKind::Committed { image, name } => with(
             "commit".to_owned(),
             &[("comment", String::new()), ("imageID", image.clone()), ("imageRef", name.clone())],

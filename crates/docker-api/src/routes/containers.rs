@@ -18,14 +18,14 @@ use stack_engine::image::Image;
 use super::Name;
 use super::create::container_name;
 use super::exec::bytes;
-use super::images::only;
+use super::images::{blocking, only};
 use crate::decode::create::{World, decode_update};
 use crate::decode::{Parameters, signal};
 use crate::encode::container::{Subject, inspect as encode, older_inspect, summary};
 use crate::encode::fill;
 use crate::encode::image::Configuration;
 use crate::encode::system::default_runtime;
-use crate::encode::text::{seconds, signed};
+use crate::encode::text::signed;
 use crate::error::ApiError;
 use crate::select::{self, ListRequest};
 use crate::{Daemon, error};
@@ -39,6 +39,21 @@ impl Daemon {
     /// Whether somebody else on this host looks after a container.
     fn is_managed(&self, container: &Container) -> bool {
         container.labels.contains_key(crate::MANAGED)
+    }
+
+    /// Shows the id of an image whose name was removed or means another image now. Reads the disk.
+    fn with_current_image_names(&self, mut rows: Vec<ContainerSummary>) -> Vec<ContainerSummary> {
+        let mut ids = HashMap::new();
+        // The image of a task is pinned by its cluster, and needs no name on this host.
+        for row in
+            rows.iter_mut().filter(|row| !row.labels.as_ref().is_some_and(|labels| labels.contains_key(crate::MANAGED)))
+        {
+            let look_up = |name: &String| self.engine.images().get(name).ok().map(|image| image.id.to_string());
+            if *ids.entry(row.image.clone().unwrap_or_default()).or_insert_with_key(look_up) != row.image_id {
+                row.image.clone_from(&row.image_id);
+            }
+        }
+        rows
     }
 
     /// Where the volumes of a container lie, by name. Reads the disk.
@@ -110,7 +125,16 @@ impl Daemon {
 
 /// `GET /containers/json`.
 pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Json<serde_json::Value>, ApiError> {
-    let request = ListRequest::decode(&parameters)?;
+    let mut request = ListRequest::decode(&parameters)?;
+    if request.needs_lookup() {
+        let engine = daemon.engine.clone();
+        request = blocking(move || {
+            request.resolve_networks(&engine.networks().records());
+            request.resolve_ancestors(&engine.images().list()?, |name| engine.images().get(name).ok());
+            Ok(request)
+        })
+        .await?;
+    }
     let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
     let now = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let all = daemon.engine.list();
@@ -132,6 +156,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
             row.size_root_fs = Some(signed(own.saturating_add(subject.image_bytes)));
         }
     }
+    let rows = blocking(move || Ok(daemon.with_current_image_names(rows))).await?;
     let mut rows = serde_json::to_value(rows).map_err(|_| ApiError::Interrupted)?;
     rows.as_array_mut().into_iter().flatten().for_each(fill::networks);
     Ok(Json(rows))
@@ -174,7 +199,10 @@ pub async fn start(
 ) -> Result<StatusCode, ApiError> {
     without(&parameters, &["checkpoint", "checkpoint-dir"], "POST /containers/{id}/start")?;
     let container = daemon.container(&name)?;
-    if matches!(container.state, ContainerState::Running { .. } | ContainerState::Starting) {
+    if container.paused {
+        return Err(ApiError::StartPaused);
+    }
+    if container.restarting || matches!(container.state, ContainerState::Running { .. } | ContainerState::Starting) {
         return Ok(StatusCode::NOT_MODIFIED);
     }
     daemon.engine.reach_log_endpoint(&container.id).await?;
@@ -227,7 +255,7 @@ pub async fn kill(
 ) -> Result<StatusCode, ApiError> {
     let signal = signal(&parameters)?;
     let container = daemon.container(&name)?;
-    if !matches!(container.state, ContainerState::Running { .. }) {
+    if !matches!(container.state, ContainerState::Running { .. }) && !container.restarting {
         return Err(ApiError::NotRunning { name });
     }
     daemon.engine.kill(&container.id, signal).await?;
@@ -287,13 +315,13 @@ pub async fn prune(
 ) -> Result<Json<ContainerPruneResponse>, ApiError> {
     let filters = parameters.filters()?;
     only(&filters, &["label", "label!", "until"])?;
-    let until = filters.until()?;
+    let until = filters.until_time()?;
     let (mut removed, mut freed) = (Vec::new(), 0);
     for container in daemon.engine.list() {
         let is_over = matches!(container.state, ContainerState::Created | ContainerState::Exited(_));
         // Those that others look after, the tasks of stacks among them, are not this one's to take away.
         let is_free = is_over && !container.restarting && !daemon.is_managed(&container);
-        let is_old = until.is_none_or(|until| seconds(container.created_at) < until);
+        let is_old = until.is_none_or(|until| signed(container.created_at) < until.as_millisecond());
         if !is_free || !is_old || !filters.match_labels(|key| container.labels.get(key).map(String::as_str)) {
             continue;
         }
@@ -304,7 +332,7 @@ pub async fn prune(
                 removed.push(container.id.to_string());
             }
             // Somebody was quicker, or has started it.
-            Err(RemoveError::Missing { .. } | RemoveError::Running { .. }) => {}
+            Err(RemoveError::Missing { .. } | RemoveError::Running { .. } | RemoveError::Restarting { .. }) => {}
             Err(error) => return Err(error.into()),
         }
     }

@@ -11,7 +11,9 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use serde_json::Value;
 use stack_engine::copying::outgoing;
-use stack_engine::image::{Credentials, Image, ImportChanges, PullProgress, PushProgress, Pushed, Reference};
+use stack_engine::image::{
+    Credentials, Image, ImportChanges, PullError, PullProgress, PushProgress, Pushed, Reference,
+};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;
@@ -90,6 +92,19 @@ pub async fn create(
     }
 }
 
+/// The failure of a pull's first request, in Docker's words.
+fn pull_error(reference: &Reference, error: PullError) -> ApiError {
+    match error {
+        PullError::Denied { .. } | PullError::Unauthorized { .. } => {
+            ApiError::PullDenied { name: familiar(&reference.name()), source: error.into() }
+        }
+        PullError::NotFound { .. } => {
+            ApiError::ManifestUnknown { name: familiar(&reference.to_string()), source: error.into() }
+        }
+        other => other.into(),
+    }
+}
+
 /// Whether a name has a tag or a digest; without, it means all tags of a repository.
 fn names_one(text: &str) -> bool {
     text.contains('@') || text.rsplit('/').next().is_some_and(|last| last.contains(':'))
@@ -102,7 +117,12 @@ async fn pull_all(
     credentials: Option<Credentials>,
     platform: Option<String>,
 ) -> Result<Response, ApiError> {
-    let tags = daemon.engine.images().tags(&reference, credentials.as_ref()).await?;
+    let tags = daemon
+        .engine
+        .images()
+        .tags(&reference, credentials.as_ref())
+        .await
+        .map_err(|error| pull_error(&reference, error))?;
     let (answer, receiver) = mpsc::unbounded_channel();
     tokio::spawn(async move {
         for tag in tags {
@@ -152,7 +172,7 @@ async fn pull(
     let tag = reference.tag().map_or_else(|| reference.digest().map(ToString::to_string), |tag| Some(tag.to_owned()));
     let beginning = status_of(&tag.unwrap_or_default(), &format!("Pulling from {}", reference.repository()));
     if first.is_none() {
-        let image = work.await.map_err(|_| ApiError::Interrupted)??;
+        let image = work.await.map_err(|_| ApiError::Interrupted)?.map_err(|error| pull_error(&reference, error))?;
         check(&image, &reference, platform.as_deref())?;
         let _ = answer.send(beginning);
         finish(&answer, &reference, &image, known.as_ref() == Some(&image.digest));

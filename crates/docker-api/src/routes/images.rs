@@ -11,7 +11,7 @@ use bollard_stubs::models::{ImageDeleteResponseItem, ImagePruneResponse, ImageSu
 use jiff::Timestamp;
 use stack_engine::container::{Container, ContainerState};
 use stack_engine::events::Pruned;
-use stack_engine::image::{Image, PruneScope, Reference, RemoveError, SelectError};
+use stack_engine::image::{Image, Origin, PruneScope, Reference, RemoveError, SelectError};
 
 use super::Name;
 use super::image_transfer;
@@ -19,9 +19,10 @@ use crate::decode::create::CreationError;
 use crate::decode::image::registry_auth;
 use crate::decode::{DecodeError, Filters, Parameters};
 use crate::encode::fill;
-use crate::encode::image::{Configuration, created, created_at, history, inspected, summary};
+use crate::encode::image::{Configuration, created_at, history, inspected, summary};
 use crate::encode::text::{familiar, signed};
 use crate::error::{ApiError, full_text};
+use crate::lineage;
 use crate::{Daemon, surface};
 
 /// Work that reads the disk, away from the threads that serve.
@@ -68,7 +69,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
     only(&filters, &["dangling", "label", "reference", "before", "since", "until"])?;
     let dangling = switch(&filters, "dangling")?;
     let patterns = filters.values("reference").iter().map(|text| pattern(text)).collect::<Result<Vec<_>, _>>()?;
-    let until = filters.until()?;
+    let until = filters.until_time()?;
     let with_shared = parameters.flag("shared-size");
     blocking(move || {
         let images = daemon.engine.images().list()?;
@@ -86,6 +87,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
                 Configuration::default()
             });
             let mut row = summary(image, &configuration);
+            row.parent_id = lineage::parent(image, &images).map(|parent| parent.id.to_string()).unwrap_or_default();
             if let Some(shared) = &shared {
                 row.shared_size = signed(shared_size(image, shared));
             }
@@ -101,7 +103,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
                 && (patterns.is_empty() || !row.repo_tags.is_empty())
                 && before.is_none_or(|before| created_at(image) < before)
                 && since.is_none_or(|since| created_at(image) > since)
-                && until.is_none_or(|until| row.created < until)
+                && until.is_none_or(|until| created_at(image) < until)
                 && filters.match_labels(|key| row.labels.get(key).map(String::as_str));
             if fits {
                 rows.push(row);
@@ -174,6 +176,11 @@ pub async fn of_one(
             let mut document =
                 serde_json::to_value(inspected(&image, configuration)).map_err(|_| ApiError::Interrupted)?;
             fill::image(&mut document);
+            if image.origin == Origin::Committed
+                && let Some(parent) = lineage::parent(&image, &daemon.engine.images().list()?)
+            {
+                document["Parent"] = parent.id.as_str().into();
+            }
             Ok(Json(document))
         })
         .await?
@@ -304,7 +311,7 @@ pub async fn prune(State(daemon): State<Daemon>, parameters: Parameters) -> Resu
         Some(false) => PruneScope::Unused,
         _ => PruneScope::Unnamed,
     };
-    let until = filters.until()?;
+    let until = filters.until_time()?;
     let containers = daemon.engine.list();
     let images = daemon.engine.images().list()?;
     let mut kept: BTreeSet<String> = containers.iter().flat_map(Container::images).map(str::to_owned).collect();
@@ -314,7 +321,7 @@ pub async fn prune(State(daemon): State<Daemon>, parameters: Parameters) -> Resu
         let configuration = Configuration::read(image).unwrap_or_default();
         let labels = configuration.config.and_then(|config| config.labels).unwrap_or_default();
         let fits = filters.match_labels(|key| labels.get(key).map(String::as_str))
-            && until.is_none_or(|until| created(image) < until);
+            && until.is_none_or(|until| created_at(image) < until);
         if !fits {
             kept.insert(image.digest.to_string());
         }

@@ -290,12 +290,12 @@ pub async fn prune(
 ) -> Result<Json<NetworkPruneResponse>, ApiError> {
     let filters = parameters.filters()?;
     only(&filters, &["label", "label!", "until"])?;
-    let until = filters.until()?;
+    let until = filters.until_time()?.map(jiff::Timestamp::as_millisecond);
     let mut removed = Vec::new();
     for status in daemon.networks(true).await.into_iter().filter_map(|found| found.status) {
         let network = status.network;
         let label = |key: &str| network.settings.labels.get(key).map(String::as_str);
-        let created = i64::try_from(network.created_at / 1000).unwrap_or(i64::MAX);
+        let created = i64::try_from(network.created_at).unwrap_or(i64::MAX);
         let is_young = until.is_some_and(|until| created >= until);
         if PREDEFINED.contains(&network.name.as_str())
             || !status.containers.is_empty()
@@ -313,7 +313,7 @@ pub async fn prune(
     }
     for template in daemon.engine.networks().templates() {
         let label = |key: &str| template.settings.labels.get(key).map(String::as_str);
-        let created = i64::try_from(template.created_at / 1000).unwrap_or(i64::MAX);
+        let created = i64::try_from(template.created_at).unwrap_or(i64::MAX);
         if until.is_some_and(|until| created >= until) || !filters.match_labels(label) {
             continue;
         }

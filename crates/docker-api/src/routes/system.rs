@@ -17,7 +17,7 @@ use tokio_stream::wrappers::BroadcastStream;
 
 use crate::Daemon;
 use crate::cluster::Part;
-use crate::decode::Parameters;
+use crate::decode::{DecodeError, Parameters};
 use crate::encode::event::{EventFilter, Message, messages};
 use crate::encode::system::{self, Counts, Hardware};
 use crate::error::ApiError;
@@ -98,8 +98,15 @@ pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Res
     let filter = EventFilter::decode(parameters.filters()?)?;
     let now = jiff::Timestamp::now();
     let (since, until) = (parameters.moment("since", now)?, parameters.moment("until", now)?);
-    // Without a time only what comes; a time in the future is no reason to wait for the past.
-    let since = since.unwrap_or(u64::MAX);
+    let until = until.filter(|until| *until > 0);
+    if since.zip(until).is_some_and(|(since, until)| since > until) {
+        let value = parameters.text("since").unwrap_or_default().chars().take(80).collect();
+        return Err(
+            DecodeError::Parameter { name: "since", value, expected: "a time that is not after `until`" }.into()
+        );
+    }
+    // Either bound asks for the past, too.
+    let since = since.unwrap_or(if until.is_some() { 0 } else { u64::MAX });
     let (of_host, coming_of_host) = daemon.engine.events().since(since);
     let (mut past, coming_of_cluster) = daemon.journal.since(since);
     past.extend(of_host.iter().flat_map(messages));

@@ -108,6 +108,7 @@ pub async fn top(
     blocking(move || {
         let pids = daemon.engine.pids(&container.id);
         let rows: Vec<Vec<String>> = pids.into_iter().filter_map(|pid| top::row(pid, &columns)).collect();
+        daemon.engine.tell_top(&container.id);
         Ok(Json(json!({ "Titles": columns.titles(), "Processes": rows })))
     })
     .await

@@ -52,10 +52,18 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
     .await
 }
 
+/// No volume has an invalid name. `docker inspect` tries a name as each kind of object, and goes on only after a 404.
+fn as_lookup(error: VolumeError) -> VolumeError {
+    match error {
+        VolumeError::Name { name, .. } => VolumeError::Missing { name },
+        other => other,
+    }
+}
+
 /// `GET /volumes/{name}`.
 pub async fn inspect(State(daemon): State<Daemon>, Name(name): Name) -> Result<Json<Volume>, ApiError> {
     blocking(move || {
-        let volume = daemon.engine.volumes().inspect(&name)?;
+        let volume = daemon.engine.volumes().inspect(&name).map_err(as_lookup)?;
         Ok(Json(document(&daemon, &volume)?))
     })
     .await
@@ -102,7 +110,7 @@ pub async fn remove(
     parameters: Parameters,
 ) -> Result<StatusCode, ApiError> {
     let force = parameters.flag("force");
-    blocking(move || match daemon.engine.remove_volume(&name) {
+    blocking(move || match daemon.engine.remove_volume(&name).map_err(as_lookup) {
         Err(VolumeError::Missing { .. }) if force => Ok(StatusCode::NO_CONTENT),
         result => {
             result?;

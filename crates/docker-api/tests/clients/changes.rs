@@ -170,3 +170,23 @@ fn containers_are_started_again_as_their_policy_says() {
         assert_eq!(state(&served, "web", "Restarting").await, false);
     });
 }
+
+#[test]
+fn a_crash_loop_never_looks_ended_until_it_is_killed() {
+    served("docker-api-crash-loop", async |served| {
+        run(&served, &["run", "-d", "--name", "loop", "--restart", "always", "made:1", "sh", "-c", "exit 3"]).await;
+        let deadline = Instant::now() + Duration::from_secs(60);
+        loop {
+            let seen = served.get("/containers/loop/json").await;
+            assert!(seen["State"]["Running"] == true && Instant::now() < deadline, "{}", seen["State"]);
+            if seen["RestartCount"].as_u64() >= Some(3) && seen["State"]["Status"] == "restarting" {
+                break;
+            }
+        }
+        assert_eq!(served.refused(hyper::Method::DELETE, "/containers/loop").await.0, 409);
+        assert_eq!(served.post("/containers/loop/start").await, 304);
+        assert_eq!(served.post("/containers/loop/kill").await, 204);
+        assert_eq!(state(&served, "loop", "Status").await, "exited");
+        assert_eq!(served.post("/containers/loop/kill").await, 409);
+    });
+}

@@ -679,6 +679,14 @@ pub enum RemoveError {
         /// Its name.
         name: String,
     },
+    /// Its restart policy is about to start it again.
+    #[error(
+        "cannot remove container \"{name}\": container is restarting: stop the container before removing or force remove"
+    )]
+    Restarting {
+        /// Its name.
+        name: String,
+    },
     /// It could not be stopped.
     #[error("could not remove container {id}")]
     Stop {

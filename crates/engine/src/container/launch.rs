@@ -9,7 +9,7 @@ use std::fs::{self};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use stack_faults::full_text;
 use stack_shim::launch::{
@@ -53,9 +53,15 @@ pub(crate) struct Networking {
     pub networks: Arc<Networks>,
     /// Of the cluster.
     pub overlay: Arc<Overlay>,
-    /// Gives addresses on overlay networks, once this host is a member of a cluster.
-    pub access: Arc<OnceLock<Arc<dyn OverlayAccess>>>,
+    /// Gives addresses on overlay networks, while this host is a member of a cluster.
+    pub access: Arc<Mutex<Option<Arc<dyn OverlayAccess>>>>,
     pub names: Arc<NameServers>,
+}
+
+impl Networking {
+    pub fn access(&self) -> Option<Arc<dyn OverlayAccess>> {
+        self.access.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
 }
 
 /// What keeps containers from the host.
@@ -277,7 +283,7 @@ impl Launcher {
             failures.push(full_text(&error));
         }
         // Nobody else gets its addresses before they are gone from here.
-        if let Some(asked) = self.networking.access.get() {
+        if let Some(asked) = self.networking.access() {
             asked.leave(id.as_str(), None);
         }
         failures.extend(self.volumes.leave(id.as_str()));

@@ -202,6 +202,8 @@ pub enum EventKind {
     Extracted,
     /// Its whole file system was copied out.
     Exported,
+    /// Its processes were listed.
+    Top,
     /// An image was made of it.
     Committed {
         /// The image's identifier.

@@ -253,7 +253,6 @@ impl Engine {
             let Some(slot) = weak.upgrade() else { return };
             let id = slot.record().id.clone();
             // From here on it cannot be given up half-way.
-            locked(&slot.data).pending = None;
             let started = tokio::spawn({
                 let (engine, id) = (engine.clone(), id.clone());
                 async move { engine.start_now(&id, true).await }

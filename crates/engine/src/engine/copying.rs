@@ -225,7 +225,7 @@ impl Engine {
             let find = move || {
                 let failed = |source| CopyError::View { action: "mount the layers", id: known.id.clone(), source };
                 engine.mount_layers(&known).map_err(failed)?;
-                if with_volumes { engine.view_mounts(&known, is_running, &user) } else { Ok(Vec::new()) }
+                if with_volumes { engine.view_mounts(&known, is_running, access, &user) } else { Ok(Vec::new()) }
             };
             let mounts =
                 tokio::task::spawn_blocking(find).await.map_err(|error| failed(std::io::Error::other(error)))??;
@@ -256,7 +256,13 @@ impl Engine {
     }
 
     /// What is mounted in a container, but for what lies in memory alone. Volumes are taken in the name of `user`.
-    fn view_mounts(&self, record: &Record, is_running: bool, user: &str) -> Result<Vec<ViewMount>, CopyError> {
+    fn view_mounts(
+        &self,
+        record: &Record,
+        is_running: bool,
+        access: Access,
+        user: &str,
+    ) -> Result<Vec<ViewMount>, CopyError> {
         let id = &record.id;
         let config = &record.config;
         let mut all = Vec::new();
@@ -291,6 +297,22 @@ impl Engine {
                 copy_up: false,
                 mapped: *mapped,
             });
+        }
+        // A running container has these mounted already. An archive could not replace them as mounts.
+        let paths = if is_running || access == Access::Write { Default::default() } else { self.paths_of(id) };
+        for (target, path) in
+            [("/etc/hosts", paths.hosts), ("/etc/hostname", paths.hostname), ("/etc/resolv.conf", paths.resolver)]
+        {
+            let is_covered = all.iter().any(|mount| std::path::Path::new(target).starts_with(&mount.target));
+            all.extend(path.filter(|_| !is_covered).map(|path| ViewMount {
+                target: target.to_owned(),
+                source: ViewSource::Path(path),
+                subpath: None,
+                recursive: false,
+                read_only: true,
+                copy_up: false,
+                mapped: false,
+            }));
         }
         for mounted in &record.mounted_images {
             let asked = config.mounts.iter().find(|mount| mount.target == mounted.target);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use stack_shim::protocol::{Request, Response};
 
-use super::{Engine, Slot};
+use super::{Engine, Slot, locked};
 use crate::cgroup;
-use crate::container::{ContainerId, ContainerState, EventKind, KillError, Shim, StopError};
+use crate::container::{ContainerId, ContainerState, EventKind, KillError, RestartPolicy, Shim, StopError};
 use stack_faults::crash_point;
 
 /// The timeout for the end of a killed container.
@@ -22,12 +22,13 @@ impl Engine {
     /// When it does not run, or there is no such signal.
     pub async fn kill(&self, id: &ContainerId, signal: i32) -> Result<(), KillError> {
         let slot = self.slot(id).ok_or_else(|| KillError::Missing { id: id.clone() })?;
-        if !matches!(slot.current(), ContainerState::Running { .. }) {
-            return Err(KillError::NotRunning { id: id.clone() });
-        }
         // The end that the signal brings waits for the turn, so its event follows that of the signal.
         let _turn = slot.turn.lock().await;
-        self.send(&slot, signal).await?;
+        let delivered = match self.send(&slot, signal).await {
+            // There is no process between two runs, but the kill ends the restarts.
+            Err(KillError::NotRunning { .. }) if may_restart(&slot) => false,
+            sent => sent.map(|()| true)?,
+        };
         crash_point!("kill.signalled");
         let record = slot.record();
         let stops = crate::container::stop_signal(&record.config, &record.image).is_ok_and(|stops| stops == signal);
@@ -35,7 +36,9 @@ impl Engine {
             self.mark_stopped(&slot).await;
         }
         crash_point!("kill.marked");
-        self.tell(id, EventKind::Killed { signal });
+        if delivered {
+            self.tell(id, EventKind::Killed { signal });
+        }
         Ok(())
     }
 
@@ -92,8 +95,9 @@ impl Engine {
 
     async fn stop_now(&self, slot: &Slot, signal: Option<i32>, grace: Option<Duration>) -> Result<(), StopError> {
         // A start that is under way is let through first.
-        drop(slot.turn.lock().await);
+        let turn = slot.turn.lock().await;
         self.mark_stopped(slot).await;
+        drop(turn);
         crash_point!("stop.marked");
         self.end_now(slot, signal, grace).await
     }
@@ -138,6 +142,12 @@ impl Engine {
         }
         Err(StopError::Hangs { id: id.clone(), seconds: KILLED.as_secs() })
     }
+}
+
+/// A restart is planned, or the program has just exited and the restart policy was not applied yet.
+fn may_restart(slot: &Slot) -> bool {
+    let has_policy = slot.record().config.restart != RestartPolicy::No;
+    (has_policy && matches!(slot.current(), ContainerState::Running { .. })) || locked(&slot.data).pending.is_some()
 }
 
 pub(super) async fn ended_within(slot: &Slot, span: Duration) -> bool {

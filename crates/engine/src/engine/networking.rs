@@ -282,10 +282,15 @@ impl Engine {
         failures
     }
 
-    /// From now on this host is a member of a cluster, and its containers can be on networks between hosts. Only the first
-    /// call has an effect.
+    /// From now on this host is a member of a cluster, and its containers can be on networks between hosts.
     pub fn set_between_hosts(&self, between: Arc<dyn OverlayAccess>) {
-        let _ = self.inner.launcher.networking.access.set(between);
+        *locked(&self.inner.launcher.networking.access) = Some(between);
+    }
+
+    /// This host has left its cluster: it has no overlay networks and no peers for images.
+    pub fn leave_cluster(&self) {
+        *locked(&self.inner.launcher.networking.access) = None;
+        self.images().stop_sharing();
     }
 
     /// The containers that run and are on networks between hosts, though they belong to no stack: each with its names and
@@ -314,7 +319,7 @@ impl Engine {
         let attached = self.networks().attachment(id.as_str()).unwrap_or_default().between;
         let is_on = |endpoint: &&NetworkEndpoint| attached.iter().any(|found| found.network == endpoint.name);
         let endpoints: Vec<NetworkEndpoint> = record.config.networks.iter().filter(is_on).cloned().collect();
-        if let Some(between) = self.inner.launcher.networking.access.get()
+        if let Some(between) = self.inner.launcher.networking.access()
             && !endpoints.is_empty()
         {
             between.rename(id.as_str(), &guest_names(record), &endpoints);

@@ -96,15 +96,16 @@ impl Engine {
             data.paused = false;
         }
         crash_point!("end.noticed");
+        // Before the exit is visible, so that nobody takes it for the last one.
+        self.restart_by_policy(slot, &status);
         // Told before the clearing up, which takes longer; a new start waits for its turn.
-        self.record_end(slot, status.clone()).await;
+        self.record_end(slot, status).await;
         self.tell_surroundings(&record, false);
         crash_point!("end.recorded");
         let failures = self.inner.launcher.clear(&record.id, &record.cgroups).await;
         report(&record.id, &failures);
         crash_point!("end.cleared");
         self.remove_if_asked(slot);
-        self.restart_by_policy(slot, &status);
     }
 
     /// A container that shall not outlive its end goes, as soon as its turn is over.

@@ -15,6 +15,11 @@ pub(super) fn subject_of(record: &Record) -> EventSubject {
 }
 
 impl Engine {
+    /// Publishes the event for a listing of a container's processes.
+    pub fn tell_top(&self, id: &ContainerId) {
+        self.tell(id, EventKind::Top);
+    }
+
     pub(super) fn tell(&self, id: &ContainerId, kind: EventKind) {
         let subject = self.slot(id).map(|slot| subject_of(&slot.record())).unwrap_or_default();
         self.tell_of(id, kind, subject);

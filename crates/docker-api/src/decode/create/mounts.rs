@@ -53,8 +53,9 @@ pub(super) fn apply(
             return Err(invalid("mount", &mount.target, "Duplicate mount point").into());
         }
     }
-    // What is mounted anyway goes before what others have and before what is only said to be a volume.
-    for text in host.volumes_from.iter().flatten() {
+    // What is mounted anyway goes before what others have and before what is only said to be a volume. Of several containers
+    // with the same path the last counts.
+    for text in host.volumes_from.iter().flatten().rev() {
         for mount in taken_over(world, text)? {
             if !has(&all, &mount.target) {
                 all.push(mount);

@@ -120,7 +120,7 @@ impl Launcher {
     }
 
     async fn places(&self, record: &Record, between: &[NetworkEndpoint]) -> Result<Vec<OverlayGrant>, GrantError> {
-        let Some(asked) = self.networking.access.get() else {
+        let Some(asked) = self.networking.access() else {
             let names: Vec<&str> = between.iter().map(|endpoint| endpoint.name.as_str()).collect();
             let names = names.join(", ");
             return Err(GrantError::new(format!("network {names} not found: this host is in no cluster")));
@@ -172,7 +172,7 @@ impl Launcher {
         let noted = self.networking.networks.note_between(id.as_str(), |between| {
             between.retain(|endpoint| endpoint.network != network);
         });
-        if let Some(asked) = self.networking.access.get() {
+        if let Some(asked) = self.networking.access() {
             asked.leave(id.as_str(), Some(network));
         }
         taken_off.map_err(|error| GrantError::new(full_text(&error)))?;

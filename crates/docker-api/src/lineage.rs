@@ -1,0 +1,27 @@
+//! Pure. Which image was made from which. Nothing records that: an image begins with the layers and the history of its ancestors.
+
+use stack_engine::image::{Image, Origin};
+
+fn history_length(image: &Image) -> usize {
+    image.config.history().iter().flatten().count()
+}
+
+/// Whether `image` is `ancestor`, or was made from it.
+pub fn descends_from(image: &Image, ancestor: &Image) -> bool {
+    let [steps, earlier] = [image, ancestor].map(|image| image.config.history().as_deref().unwrap_or_default());
+    image.id == ancestor.id
+        || (!ancestor.layers.is_empty()
+            && steps.len() > earlier.len()
+            && image.config.rootfs().diff_ids().starts_with(ancestor.config.rootfs().diff_ids())
+            && steps.starts_with(earlier))
+}
+
+/// The nearest ancestor of an image that was committed or built on this host.
+pub fn parent<'a>(image: &Image, all: &'a [Image]) -> Option<&'a Image> {
+    if image.origin != Origin::Committed {
+        return None;
+    }
+    all.iter()
+        .filter(|other| other.id != image.id && descends_from(image, other))
+        .max_by_key(|other| history_length(other))
+}
