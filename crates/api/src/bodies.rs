@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use stack_model::address_pools::AddressPools;
 use stack_model::spec::NetworkSpec;
 use stack_model::{
     Availability, Content, Digest, FileContents, NodeDescription, NodeId, NodeRole, Origin, RegistryCredential,
@@ -21,6 +22,14 @@ pub struct InitRequest {
     /// Networks are encrypted between hosts that do not say otherwise.
     #[serde(default)]
     pub encrypt_networks: bool,
+    /// Where this host listens for the others while it is a member. Port 0: the configured one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub listen: Option<SocketAddr>,
+    /// For overlay networks: `{"pools": ["10.20.0.0/16"], "subnet_size": 24}`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub address_pools: Option<AddressPools>,
 }
 
 /// `POST /v1/cluster/join` (local socket only).
@@ -35,6 +44,10 @@ pub struct JoinClusterRequest {
     /// Where other hosts reach this one; the configured address unless said otherwise.
     #[schema(value_type = Option<String>)]
     pub advertise: Option<SocketAddr>,
+    /// Where this host listens for the others while it is a member. Port 0: the configured one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub listen: Option<SocketAddr>,
 }
 
 /// `POST /v1/join`: the one route for a peer without a certificate.

@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use rand::Rng as _;
+use stack_model::address_pools::AddressPools;
 use stack_model::{NodeDescription, NodeId, NodeRole};
 use stack_planner::{ClusterIdentity, Command, Secret};
 use tokio::task::JoinHandle;
@@ -184,6 +185,8 @@ pub struct FirstHost {
     pub description: NodeDescription,
     /// The cluster encrypts networks that do not say otherwise.
     pub encrypts_networks: bool,
+    /// For overlay networks; `None`: the built-in ones.
+    pub address_pools: Option<AddressPools>,
 }
 
 /// Why no cluster was made.
@@ -247,6 +250,7 @@ pub async fn bootstrap(
             worker_token: token(),
             controller_token: token(),
             encrypts_networks: host.encrypts_networks,
+            address_pools: host.address_pools.clone(),
         },
     };
     add_first(state_directory, identity, host, tuning, Some(initialize)).await

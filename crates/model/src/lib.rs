@@ -1,6 +1,7 @@
 //! Pure. The types of the cluster: specifications (users), tasks and assignments (leader), reports (hosts). They have no
 //! behaviour besides parsing and printing.
 
+pub mod address_pools;
 pub mod assignment;
 pub mod event;
 pub mod files;

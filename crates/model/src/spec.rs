@@ -197,6 +197,9 @@ pub struct Placement {
     /// At most so many tasks of the service on one node.
     #[serde(default)]
     pub max_replicas_per_node: Option<u32>,
+    /// The node must have one of these; empty: any node. Written by Docker's clients.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub platforms: Vec<crate::swarm::Platform>,
 }
 
 /// One condition on a node: `node.role == controller`.

@@ -1,6 +1,8 @@
-//! Pure. Labels and paths that programs for Docker Swarm rely on.
+//! Pure. Labels, paths and platforms that programs for Docker Swarm rely on.
 
 use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
 
 use crate::name::ServiceKey;
 
@@ -20,4 +22,35 @@ pub const READ_ONLY_SOCKET: &str = "/run/stack/docker-read-only.sock";
 #[must_use]
 pub fn service_name(key: &ServiceKey, labels: &BTreeMap<String, String>) -> String {
     labels.get(OWN_NAME).cloned().unwrap_or_else(|| format!("{}_{}", key.stack, key.service))
+}
+
+/// A platform that tasks may run on. An empty field matches every node.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Platform {
+    /// `linux`.
+    pub os: String,
+    /// As OCI or `uname` names it: `amd64`, `x86_64`.
+    pub architecture: String,
+}
+
+impl Platform {
+    /// Whether a node has this platform.
+    #[must_use]
+    pub fn matches(&self, node: &crate::NodeDescription) -> bool {
+        (self.os.is_empty() || self.os == node.operating_system)
+            && (self.architecture.is_empty()
+                || oci_architecture(&self.architecture) == oci_architecture(&node.architecture))
+    }
+}
+
+fn oci_architecture(name: &str) -> &str {
+    match name {
+        "x86_64" => "amd64",
+        "aarch64" => "arm64",
+        "armv6l" | "armv7l" => "arm",
+        "i386" | "i686" => "386",
+        "loongarch64" => "loong64",
+        other => other,
+    }
 }

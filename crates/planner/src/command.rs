@@ -5,6 +5,7 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
+use stack_model::address_pools::AddressPools;
 use stack_model::spec::{NetworkSpec, StackSpec};
 use stack_model::{
     Availability, Content, ContentId, Contents, Digest, FileKind, GuestWishes, NodeDescription, NodeId, NodeRole,
@@ -45,6 +46,9 @@ pub struct ClusterIdentity {
     /// Networks are encrypted that do not say otherwise.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypts_networks: bool,
+    /// For overlay networks; `None`: the built-in pools, with subnets that grow with the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub address_pools: Option<AddressPools>,
 }
 
 /// One entry of the replicated log.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use imbl::{OrdMap, OrdSet};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
+use stack_model::address_pools::AddressPools;
 use stack_model::node::EDITS;
 use stack_model::spec::{
     NetworkAttachment, NetworkMode, NetworkSpec, PublishMode, PublishedPort, ServiceSpec, StackSpec,
@@ -279,6 +280,16 @@ fn expected_tasks(state: &State, stack: &StackSpec, network: &str) -> u32 {
     stack.services.values().filter(is_on_it).map(tasks).fold(0, u32::saturating_add)
 }
 
+/// The pools of the cluster, and the size of its smallest subnets.
+#[must_use]
+pub fn address_pools(state: &State) -> AddressPools {
+    chosen_pools(state).cloned().unwrap_or_else(|| AddressPools { pools: POOLS.to_vec(), subnet_size: SUBNET_LENGTH })
+}
+
+fn chosen_pools(state: &State) -> Option<&AddressPools> {
+    state.identity.as_ref()?.address_pools.as_ref()
+}
+
 /// How long the prefix of a new network's subnet is: four times the room for every host and task that is known of now.
 fn subnet_length(state: &State, tasks: u32) -> u8 {
     let hosts = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
@@ -288,7 +299,7 @@ fn subnet_length(state: &State, tasks: u32) -> u8 {
 }
 
 /// The first subnet of the pools that overlaps none of the others.
-fn free_subnet(length: u8, others: impl Iterator<Item = IpNet>) -> Option<Ipv4Net> {
+fn free_subnet(pools: &[Ipv4Net], length: u8, others: impl Iterator<Item = IpNet>) -> Option<Ipv4Net> {
     // By their first addresses: each subnet is passed once, however many there are.
     let mut taken: Vec<(u32, u32)> = others
         .filter_map(|subnet| match subnet {
@@ -297,7 +308,7 @@ fn free_subnet(length: u8, others: impl Iterator<Item = IpNet>) -> Option<Ipv4Ne
         })
         .collect();
     taken.sort_unstable();
-    POOLS.iter().find_map(|pool| {
+    pools.iter().find_map(|pool| {
         let mut taken = taken.iter().copied().peekable();
         let mut highest = None;
         pool.subnets(length).ok()?.find(|subnet| {
@@ -370,9 +381,11 @@ fn put(
     if !spec.without_ipv4 && !has(&subnets, false) {
         let routes = state.nodes.values().flat_map(|node| &node.description.routes);
         let taken: Vec<IpNet> = others().flat_map(|(_, other)| &other.subnets).chain(routes).copied().collect();
+        let AddressPools { pools, subnet_size } = address_pools(state);
+        let largest = if chosen_pools(state).is_some() { subnet_size } else { subnet_length(state, tasks) };
         // Where no large one is left a smaller one does.
-        let free = (subnet_length(state, tasks)..=SUBNET_LENGTH)
-            .find_map(|length| free_subnet(length, taken.iter().copied()))
+        let free = (largest..=subnet_size)
+            .find_map(|length| free_subnet(&pools, length, taken.iter().copied()))
             .ok_or_else(|| Rejected::NoFreeSubnet { network: name.to_owned() })?;
         subnets.insert(0, free.into());
     }

@@ -45,6 +45,7 @@ mod tests {
             worker_token: secret(),
             controller_token: secret(),
             encrypts_networks: false,
+            address_pools: None,
         };
         apply(&mut state, Entry::new(1, Timestamp(5)), Command::Initialize { identity }).unwrap();
         let nodes = [1, 2, 3].map(NodeId::from_bits);

@@ -18,6 +18,7 @@ pub(crate) enum Refusal {
     Drained,
     Paused,
     Constraint(String),
+    Platform(String),
     Cpu(u64),
     Memory(u64),
     Port(String),
@@ -40,6 +41,7 @@ impl Refusal {
             Self::Drained => format!("{} drained", verb("is", "are")),
             Self::Paused => format!("{} paused", verb("is", "are")),
             Self::Constraint(constraint) => format!("{} not match `{constraint}`", verb("does", "do")),
+            Self::Platform(platform) => format!("{} the unsupported platform {platform}", verb("has", "have")),
             Self::Cpu(millis) => format!("{} {} free CPUs", verb("lacks", "lack"), Cpus(*millis)),
             Self::Memory(bytes) => format!("{} {} of free memory", verb("lacks", "lack"), Bytes(*bytes)),
             Self::Port(port) => format!("{} port {port} taken", verb("has", "have")),
@@ -116,9 +118,14 @@ pub(crate) fn occupies_slot(state: &State, task: &Task) -> bool {
     task.is_active() || reachable
 }
 
-/// Whether the node satisfies all the service's constraints.
+/// Whether the node satisfies all the service's constraints, and has one of its platforms.
 pub(crate) fn matches_constraints(node: &Node, service: &ServiceSpec) -> bool {
-    service.placement.constraints.iter().all(|constraint| matches(node, constraint))
+    service.placement.constraints.iter().all(|constraint| matches(node, constraint)) && has_platform(node, service)
+}
+
+fn has_platform(node: &Node, service: &ServiceSpec) -> bool {
+    let platforms = &service.placement.platforms;
+    platforms.is_empty() || platforms.iter().any(|platform| platform.matches(&node.description))
 }
 
 fn matches(node: &Node, constraint: &Constraint) -> bool {
@@ -181,6 +188,10 @@ pub(crate) fn refusal(state: &State, node: &Node, load: &Load, wanted: Wanted<'_
     if let Some(constraint) = service.placement.constraints.iter().find(|constraint| !matches(node, constraint)) {
         let operator = if constraint.equal { "==" } else { "!=" };
         return Some(Refusal::Constraint(format!("{} {operator} {}", constraint.attribute, constraint.value)));
+    }
+    if !has_platform(node, service) {
+        let host = &node.description;
+        return Some(Refusal::Platform(format!("{}/{}", host.operating_system, host.architecture)));
     }
     let leaving = wanted.instead_of.filter(|leaving| leaving.node == node.id);
     let left = leaving.map_or_else(Resources::default, |leaving| leaving.spec.resources);

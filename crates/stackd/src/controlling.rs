@@ -109,26 +109,31 @@ impl Daemon {
         Ok(Arc::new(Controller::start(config).await?))
     }
 
-    /// Starts the controller again whenever it cannot go on, until the daemon ends. `failure` is why it does not run now.
+    /// Starts the controller again whenever it cannot go on, until the membership or the daemon ends. `failure` is why it does not run now.
     pub async fn keep_controller(
         self: Arc<Self>,
         served: Served,
         mut running: Option<Arc<Controller>>,
         mut failure: Option<String>,
     ) {
+        let stop = self.member_tasks.token();
         let mut pause = FIRST_PAUSE;
         let mut is_well = false;
         loop {
             if let Some(controller) = running.take() {
                 let since = Instant::now();
                 let reason = tokio::select! {
-                    () = self.stop.cancelled() => return,
+                    () = stop.cancelled() => return,
                     reason = controller.failed() => Some(reason.to_string()),
                     () = controller.store().is_too_hasty() => None,
                     reason = controller.store().left_behind() => {
+                        // A controller that is leaving hears the same, and needs no restart.
+                        if stop.run_until_cancelled(self.membership.lock()).await.is_none() {
+                            return;
+                        }
                         tracing::error!(%reason, "this daemon starts again, and asks for its place");
                         self.begin_again.notify_one();
-                        self.stop.cancelled().await;
+                        stop.cancelled().await;
                         return;
                     }
                 };
@@ -153,7 +158,7 @@ impl Daemon {
             }
             let wait = if std::mem::take(&mut is_well) { Duration::ZERO } else { pause };
             tokio::select! {
-                () = self.stop.cancelled() => return,
+                () = stop.cancelled() => return,
                 () = tokio::time::sleep(wait) => {}
             }
             pause = (pause * 2).min(LONGEST_PAUSE);

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::Path;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
@@ -21,7 +21,7 @@ use stack_agent::metrics::AgentMetrics;
 use stack_agent::reconcile::{Contact, Reconciler};
 use stack_agent::usage::Usage;
 use stack_agent::watch::{Session, SessionConfig, Twin};
-use stack_agent::{Builds, Loaded, Networks, Sharing};
+use stack_agent::{Builds, Host as _, HostNetworks, Loaded, Networks, Sharing};
 pub use stack_api::error::full_text as chain;
 use stack_api::session::Life;
 use stack_api::{Client, Endpoint};
@@ -48,6 +48,8 @@ use crate::docker_cluster::DockerCluster;
 use crate::docker_link;
 use crate::format;
 use crate::host_end;
+use crate::listen_address;
+use crate::member_tasks::MemberTasks;
 use crate::membership;
 use crate::registry::ClusterCatalogue;
 use crate::sharing;
@@ -71,8 +73,10 @@ const DOCKER_SOCKET: &str = "docker.sock";
 /// The same without changes, for programs that only look.
 const READ_ONLY_SOCKET: &str = "docker-read-only.sock";
 
-/// Requests of Docker clients may finish in this time after the stop. `swarm leave` causes one itself.
+/// Requests of Docker clients may finish in this time after the stop. `node demote` causes one itself.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
+/// For background tasks, after they were cancelled.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One host's daemon.
 pub struct Daemon {
@@ -87,7 +91,9 @@ pub struct Daemon {
     /// What the local socket answers.
     pub local: Switch,
     /// Who this host was in its cluster when the daemon started.
-    known: OnceLock<Arc<NodeIdentity>>,
+    known: Mutex<Option<Arc<NodeIdentity>>>,
+    /// Where it listens for other hosts as a member.
+    pub listen_address: watch::Sender<SocketAddr>,
     /// Whether it has its place in the cluster yet.
     pub standing: watch::Sender<Standing>,
     member: Mutex<Option<Member>>,
@@ -99,12 +105,14 @@ pub struct Daemon {
     pub stop: CancellationToken,
     /// What ends with it.
     pub tasks: TaskTracker,
+    /// Agent, controller and listeners for other hosts.
+    pub member_tasks: MemberTasks,
     /// Why the daemon must end, from whichever part of it cannot go on.
     pub fatal: mpsc::Sender<String>,
     /// The identity of this host is another one: the daemon starts again.
     pub begin_again: Notify,
-    /// The time of this start.
-    pub started_at: Timestamp,
+    /// The time of this start, or of the last leave: `stack cluster leave` waits for a new value.
+    pub started_at: watch::Sender<Timestamp>,
 }
 
 struct Member {
@@ -114,6 +122,7 @@ struct Member {
     controller_failure: Option<String>,
     /// Once the agent has begun.
     session: Option<Arc<Session>>,
+    host: Option<Arc<EngineHost>>,
 }
 
 /// Runs the daemon until it is told to end.
@@ -154,6 +163,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     }
     let builder = Builder::new(engine.clone(), &configuration.state_directory.join("build"))
         .with_privileged_steps(configuration.privileged_builds);
+    let listen_address = watch::Sender::new(configuration.listen);
     let (fatal, mut failures) = mpsc::channel(4);
     let daemon = Arc::new(Daemon {
         configuration,
@@ -161,16 +171,18 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         engine,
         builder,
         local: Switch::default(),
-        known: OnceLock::new(),
+        known: Mutex::new(None),
+        listen_address,
         standing: watch::Sender::new(Standing::Starting),
         member: Mutex::new(None),
         controller_changes: watch::Sender::new(()),
         ledger: Mutex::new(None),
         stop: CancellationToken::new(),
         tasks: TaskTracker::new(),
+        member_tasks: MemberTasks::default(),
         fatal,
         begin_again: Notify::new(),
-        started_at: stack_api::clock::now(),
+        started_at: watch::Sender::new(stack_api::clock::now()),
     });
     daemon.serve_local_socket()?;
     daemon.serve_docker_socket()?;
@@ -182,7 +194,8 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     daemon.set_local_routes(Router::new(), None);
     match NodeIdentity::load(&daemon.configuration.state_directory)? {
         Some(identity) => {
-            daemon.known.get_or_init(|| Arc::new(identity.clone()));
+            daemon.listen_address.send_replace(listen_address::load(&daemon.configuration)?);
+            *daemon.known.lock().await = Some(Arc::new(identity.clone()));
             daemon.take_place(identity).await?;
         }
         None => daemon.settle(),
@@ -232,7 +245,7 @@ impl Daemon {
     /// Who this host is in its cluster.
     pub async fn identity(&self) -> Option<Arc<NodeIdentity>> {
         let member = self.member.lock().await.as_ref().map(|member| member.credentials.identity());
-        member.or_else(|| self.known.get().cloned())
+        member.or(self.known.lock().await.clone())
     }
 
     /// On a controller: Raft knows a leader.
@@ -261,8 +274,9 @@ impl Daemon {
 
     /// Where other hosts reach this one. What the settings say now comes before what was said when it became a member.
     pub fn address(&self, identity: &NodeIdentity) -> Option<SocketAddr> {
-        let configured = self.configuration.advertise.or(identity.address);
-        configured.or_else(|| description::advertised(&self.configuration, None))
+        let listen = *self.listen_address.borrow();
+        let configured = description::configured_address(&self.configuration, listen).or(identity.address);
+        configured.or_else(|| description::advertised(&self.configuration, listen, None))
     }
 
     fn serve_local_socket(self: &Arc<Self>) -> Result<(), Failure> {
@@ -356,15 +370,14 @@ impl Daemon {
     }
 
     /// From now on this host is a member: it listens for the others, runs an agent, and a controller if it is one.
-    pub async fn become_member(self: &Arc<Self>, identity: NodeIdentity) -> Result<(), Failure> {
-        let listener = self.listen().await?;
+    pub async fn become_member(self: &Arc<Self>, identity: NodeIdentity, listener: TcpListener) -> Result<(), Failure> {
         let life = self.begin_life(&identity)?;
         self.begin_as(identity, life, listener).await
     }
 
     /// From now on whoever connects waits for an answer, and is not refused.
     pub async fn listen(&self) -> Result<TcpListener, Failure> {
-        let listen = self.configuration.listen;
+        let listen = *self.listen_address.borrow();
         TcpListener::bind(listen).await.map_err(|error| format!("cannot listen on {listen}: {error}").into())
     }
 
@@ -383,7 +396,7 @@ impl Daemon {
         agent_metrics.register(&mut registry);
         let usage = Usage::new(&self.engine);
         usage.register(&mut registry);
-        self.tasks.spawn(usage.clone().sample(self.stop.clone()));
+        self.member_tasks.spawn(usage.clone().sample(self.member_tasks.token()));
         let ledger = Ledger::open(&self.configuration.state_directory.join("agent"), node)?;
         let networks = Networks::new(ledger.networks().clone());
         let tunnels = Tunnels::open(
@@ -423,12 +436,12 @@ impl Daemon {
             registry_settings,
             Arc::clone(&credentials),
             loaded.clone(),
-            self.stop.clone(),
+            self.member_tasks.token(),
         );
-        self.tasks.spawn(listening.await?);
-        let stop = self.stop.clone();
-        self.tasks.spawn(async move { images.maintain(stop).await });
-        self.tasks.spawn(served.builds.clone().maintain(self.stop.clone()));
+        self.member_tasks.spawn(listening.await?);
+        let stop = self.member_tasks.token();
+        self.member_tasks.spawn(async move { images.maintain(stop).await });
+        self.member_tasks.spawn(served.builds.clone().maintain(self.member_tasks.token()));
         let (controller, controller_failure) = match identity.raft_id {
             None => (None, None),
             Some(_) => match self.start_controller(&credentials).await {
@@ -442,15 +455,20 @@ impl Daemon {
         self.serve_member(&served, controller.as_ref());
         let (router, twin) = (served.network.router(), served.twin.clone());
         let keeping = (controller.clone(), controller_failure.clone());
-        *self.member.lock().await =
-            Some(Member { credentials: Arc::clone(&credentials), controller, controller_failure, session: None });
+        *self.member.lock().await = Some(Member {
+            credentials: Arc::clone(&credentials),
+            controller,
+            controller_failure,
+            session: None,
+            host: None,
+        });
         self.controller_changes.send_replace(());
         if identity.raft_id.is_some() {
             let (controller, failure) = keeping;
-            self.tasks.spawn(Arc::clone(self).keep_controller(served, controller, failure));
+            self.member_tasks.spawn(Arc::clone(self).keep_controller(served, controller, failure));
         }
-        let (serving, stop, fatal) = (Arc::clone(&credentials), self.stop.clone(), self.fatal.clone());
-        self.tasks.spawn(async move {
+        let (serving, stop, fatal) = (Arc::clone(&credentials), self.member_tasks.token(), self.fatal.clone());
+        self.member_tasks.spawn(async move {
             if let Err(error) = listener::serve_tls(listener, &serving, router, stop).await {
                 let _ = fatal.send(chain(&error)).await;
             }
@@ -458,8 +476,9 @@ impl Daemon {
         let start = (life, twin, loaded);
         self.start_agent(&identity, &credentials, agent_metrics, ledger, networks, tunnels, start).await?;
         let directory = self.configuration.state_directory.clone();
-        self.tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.stop.clone()));
-        self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(Arc::clone(self).follow_role(credentials)));
+        self.member_tasks.spawn(renewal::keep_renewed(Arc::clone(&credentials), directory, self.member_tasks.token()));
+        self.member_tasks
+            .spawn(self.member_tasks.token().run_until_cancelled_owned(Arc::clone(self).follow_role(credentials)));
         Ok(())
     }
 
@@ -513,21 +532,21 @@ impl Daemon {
             files.clone(),
             address.ip(),
         ));
-        self.tasks.spawn(host.wake_on_events(Arc::clone(&wake), self.stop.clone()));
+        self.member_tasks.spawn(host.wake_on_events(Arc::clone(&wake), self.member_tasks.token()));
         {
-            let (networks, host, stop) = (networks.clone(), Arc::clone(&host), self.stop.clone());
-            self.tasks.spawn(async move { networks.run(host, stop).await });
+            let (networks, host, stop) = (networks.clone(), Arc::clone(&host), self.member_tasks.token());
+            self.member_tasks.spawn(async move { networks.run(host, stop).await });
         }
-        self.tasks.spawn(keys.clone().run(networks.clone(), self.stop.clone()));
-        self.tasks.spawn(stack_agent::images::collect(
+        self.member_tasks.spawn(keys.clone().run(networks.clone(), self.member_tasks.token()));
+        self.member_tasks.spawn(stack_agent::images::collect(
             self.engine.clone(),
             ledger.clone(),
             self.configuration.state_directory.clone(),
             self.configuration.images,
-            self.stop.clone(),
+            self.member_tasks.token(),
         ));
         let reconciler = Reconciler {
-            host,
+            host: Arc::clone(&host),
             ledger: ledger.clone(),
             wake: Arc::clone(&wake),
             contact: contact.clone(),
@@ -535,7 +554,7 @@ impl Daemon {
             networks: networks.clone(),
             metrics: metrics.clone(),
         };
-        self.tasks.spawn(reconciler.run(self.stop.clone()));
+        self.member_tasks.spawn(reconciler.run(self.member_tasks.token()));
 
         let connecting = Arc::clone(credentials);
         let keeping = Arc::clone(credentials);
@@ -573,21 +592,57 @@ impl Daemon {
         loaded.sharing().begin(&session);
         self.engine.images().share_with(Arc::new(loaded.sharing().clone()));
         let images = self.engine.images().clone();
-        self.tasks.spawn(stack_agent::copies::keep(images, Arc::clone(&session), self.stop.clone()));
-        self.tasks.spawn(loaded.run(self.engine.clone(), self.stop.clone()));
+        self.member_tasks.spawn(stack_agent::copies::keep(images, Arc::clone(&session), self.member_tasks.token()));
+        self.member_tasks.spawn(loaded.run(self.engine.clone(), self.member_tasks.token()));
         if let Some(member) = self.member.lock().await.as_mut() {
             member.session = Some(Arc::clone(&session));
+            member.host = Some(host);
         }
-        self.tasks.spawn(session.run(self.stop.clone()));
+        self.member_tasks.spawn(session.run(self.member_tasks.token()));
         Ok(())
+    }
+
+    /// Stops agent and controller after the agent has given up its tasks, and removes the overlay networks and secrets of the
+    /// cluster. Returns whether all of it has stopped.
+    pub async fn stop_member(&self) -> bool {
+        let has_stopped = self.member_tasks.stop(STOP_TIMEOUT).await;
+        if let Some(controller) = self.controller().await {
+            self.set_controller(None, Some("this host leaves its cluster".to_owned())).await;
+            controller.shutdown().await;
+        }
+        self.engine.leave_cluster();
+        let host = self.member.lock().await.as_mut().and_then(|member| member.host.take());
+        if let Some(host) = host
+            && let Err(error) = host.apply_networks(&HostNetworks::default()).await
+        {
+            tracing::warn!(?error, "overlay networks of the former cluster are still there");
+        }
+        if let Some(ledger) = self.ledger.lock().await.take() {
+            let files = Files::new(&self.configuration.run_directory);
+            ledger.change(move |ledger| files.hear(ledger.assignment(), Contents::new())).await;
+        }
+        has_stopped
+    }
+
+    /// After [`Self::stop_member`]: the daemon is like one that started outside a cluster.
+    pub async fn become_standalone(self: &Arc<Self>) {
+        *self.known.lock().await = None;
+        *self.member.lock().await = None;
+        self.member_tasks.reset();
+        self.set_local_routes(Router::new(), None);
+        self.settle();
+        self.started_at.send_replace(stack_api::clock::now());
     }
 
     /// `with_host`: the containers end, too.
     async fn shut_down(&self, with_host: bool) {
         self.stop.cancel();
+        self.member_tasks.token().cancel();
         let member = self.member.lock().await.take();
         self.tasks.close();
-        if tokio::time::timeout(Duration::from_secs(5), self.tasks.wait()).await.is_err() {
+        let stopped =
+            tokio::join!(self.member_tasks.stop(STOP_TIMEOUT), tokio::time::timeout(STOP_TIMEOUT, self.tasks.wait()));
+        if !matches!(stopped, (true, Ok(()))) {
             tracing::warn!("not everything has ended in time");
         }
         let controller = async {

@@ -5,6 +5,7 @@ use std::net::{IpAddr, SocketAddr, UdpSocket};
 use stack_model::NodeDescription;
 
 use crate::configuration::Configuration;
+use crate::listen_address::with_default_port;
 
 /// Reads it from the kernel. The host's routes are not among it: the engine knows which of them are its own.
 pub fn describe(configuration: &Configuration) -> NodeDescription {
@@ -41,21 +42,45 @@ fn memory() -> Option<u64> {
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// Where other hosts reach this one: as told, as listened on, or the address that the host's default route leaves from.
-pub fn advertised(configuration: &Configuration, asked: Option<SocketAddr>) -> Option<SocketAddr> {
-    if let Some(address) = asked.or(configuration.advertise) {
-        return Some(address);
+/// `advertise` of the configuration. Its port follows `listen`, unless it differs on purpose, as behind NAT.
+pub fn configured_address(configuration: &Configuration, listen: SocketAddr) -> Option<SocketAddr> {
+    let mut address = configuration.advertise?;
+    if address.port() == configuration.listen.port() {
+        address.set_port(listen.port());
     }
-    let listen = configuration.listen;
+    Some(address)
+}
+
+/// Where other hosts reach this one: as told, as listened on, the source of the default route, or the host's only address.
+pub fn advertised(configuration: &Configuration, listen: SocketAddr, asked: Option<SocketAddr>) -> Option<SocketAddr> {
+    if let Some(address) = asked.or_else(|| configured_address(configuration, listen)) {
+        return Some(with_default_port(address, listen.port()));
+    }
     if !listen.ip().is_unspecified() {
         return Some(listen);
     }
+    let address = default_route_source().or_else(|| only_address(&configuration.network.prefix))?;
+    Some(SocketAddr::new(address, listen.port()))
+}
+
+/// Bridges of containers do not count.
+fn only_address(own_prefix: &str) -> Option<IpAddr> {
+    let mut addresses = nix::ifaddrs::getifaddrs()
+        .ok()?
+        .filter(|entry| entry.flags.contains(nix::net::if_::InterfaceFlags::IFF_UP))
+        .filter(|entry| ![own_prefix, "docker", "br-"].iter().any(|prefix| entry.interface_name.starts_with(prefix)))
+        .filter_map(|entry| Some(entry.address?.as_sockaddr_in()?.ip()))
+        .filter(|address| !address.is_loopback() && !address.is_link_local());
+    addresses.next().filter(|_| addresses.next().is_none()).map(IpAddr::V4)
+}
+
+fn default_route_source() -> Option<IpAddr> {
     // Connecting a datagram socket sends nothing; it only asks the kernel for the route.
     let socket = UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((std::net::Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     let address = socket.local_addr().ok()?.ip();
     let usable = !address.is_unspecified() && !address.is_loopback();
-    usable.then(|| SocketAddr::new(address, listen.port()))
+    usable.then_some(address)
 }
 
 /// Whether an address is one that this host has.

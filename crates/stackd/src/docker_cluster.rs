@@ -79,8 +79,8 @@ impl DockerCluster {
     }
 }
 
-/// Waits for a state of another revision, across restarts of the controller. `None`: the daemon has ended.
-async fn other_state(daemon: &Weak<Daemon>, revision: Option<u64>) -> Option<Arc<State>> {
+/// Waits for a state other than `last`, across restarts of the controller and changes of the cluster. `None`: the daemon has ended.
+async fn other_state(daemon: &Weak<Daemon>, last: &Weak<State>) -> Option<Arc<State>> {
     loop {
         let (mut changes, states) = {
             let daemon = daemon.upgrade()?;
@@ -90,7 +90,7 @@ async fn other_state(daemon: &Weak<Daemon>, revision: Option<u64>) -> Option<Arc
             )
         };
         let news = async {
-            states?.wait_for(|state| Some(state.revision) != revision).await.ok().map(|state| Arc::clone(&state))
+            states?.wait_for(|state| Arc::as_ptr(state) != last.as_ptr()).await.ok().map(|state| Arc::clone(&state))
         };
         tokio::select! {
             Some(state) = news => return Some(state),
@@ -166,12 +166,12 @@ impl Cluster for DockerCluster {
     }
 
     fn states(&self) -> BoxStream<'static, Arc<State>> {
-        let next = async |(daemon, revision): (Weak<Daemon>, Option<u64>)| {
-            let state = other_state(&daemon, revision).await?;
-            let revision = Some(state.revision);
-            Some((state, (daemon, revision)))
+        let next = async |(daemon, last): (Weak<Daemon>, Weak<State>)| {
+            let state = other_state(&daemon, &last).await?;
+            let last = Arc::downgrade(&state);
+            Some((state, (daemon, last)))
         };
-        Box::pin(futures::stream::unfold((self.daemon.clone(), None), next))
+        Box::pin(futures::stream::unfold((self.daemon.clone(), Weak::new()), next))
     }
 
     fn call(&self, call: Call) -> BoxFuture<'_, Result<Value, ClusterError>> {

@@ -10,6 +10,8 @@ mod docker_link;
 mod engine_id;
 mod format;
 mod host_end;
+mod listen_address;
+mod member_tasks;
 mod membership;
 mod memory;
 mod metrics;

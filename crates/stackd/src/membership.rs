@@ -12,14 +12,16 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{InitRequest, JoinClusterRequest};
 use stack_api::routes;
 use stack_api::views::{LocalView, MemberView};
-use stack_controller::controller::{FirstHost, JoinClusterError, bootstrap, join_cluster};
+use stack_controller::controller::{BootstrapError, FirstHost, JoinClusterError, bootstrap, join_cluster};
 use stack_controller::http::Failure;
 use stack_controller::identity::join::{JoinError, JoinTarget};
 use stack_controller::identity::{NodeIdentity, Peer};
 use stack_controller::recovery::join_again;
+use tokio::net::TcpListener;
 
 use crate::daemon::{Daemon, chain};
 use crate::description;
+use crate::listen_address::{self, with_default_port};
 use crate::recovery;
 use crate::standing::Standing;
 
@@ -100,17 +102,54 @@ async fn local(State(daemon): State<Arc<Daemon>>) -> Json<LocalView> {
             role: identity.role,
         }),
         has_leader: daemon.has_leader().await,
-        started_at: daemon.started_at,
+        started_at: *daemon.started_at.borrow(),
     })
 }
 
-/// The address for other hosts of a host that is to be a member.
-pub fn address_of(daemon: &Daemon, asked: Option<SocketAddr>) -> Result<SocketAddr, Failure> {
-    let address = description::advertised(&daemon.configuration, asked).ok_or_else(no_address)?;
+/// The addresses to listen on and to advertise.
+fn addresses(
+    daemon: &Daemon,
+    listen: Option<SocketAddr>,
+    advertise: Option<SocketAddr>,
+) -> Result<(SocketAddr, SocketAddr), Failure> {
+    let configuration = &daemon.configuration;
+    let bound = listen.map_or(configuration.listen, |asked| with_default_port(asked, configuration.listen.port()));
+    let advertised = description::advertised(configuration, bound, advertise).ok_or_else(no_address)?;
+    let reached = configuration.advertise.unwrap_or(advertised).ip();
+    // An address of another machine may be forwarded here.
+    if listen.is_some() && !bound.ip().is_unspecified() && bound.ip() != reached && description::is_own(reached) {
+        let message = format!("this host would advertise {reached}, but listen only on {bound}");
+        return Err(
+            Failure::new(ErrorCode::BadRequest, message).with_hint("listen on the advertised address, or on 0.0.0.0")
+        );
+    }
+    Ok((bound, advertised))
+}
+
+/// Comes before the identity is written, so that a port in use leaves the host outside a cluster.
+async fn bind(daemon: &Daemon, listen: SocketAddr) -> Result<TcpListener, Failure> {
+    if let Some(identity) = daemon.identity().await {
+        let error = BootstrapError::AlreadyMember { cluster_id: identity.cluster_id.clone() };
+        return Err(Failure::new(ErrorCode::Conflict, error.to_string()));
+    }
+    daemon.listen_address.send_replace(listen);
+    let listener = daemon.listen().await.map_err(|error| Failure::new(ErrorCode::BadRequest, error.to_string()))?;
+    listen_address::store(&daemon.configuration, listen)
+        .map_err(|error| Failure::new(ErrorCode::Internal, format!("cannot store the listen address: {error}")))?;
+    Ok(listener)
+}
+
+/// The advertised address and the listener of the first host of a cluster.
+pub async fn bind_first(
+    daemon: &Daemon,
+    listen: Option<SocketAddr>,
+    advertise: Option<SocketAddr>,
+) -> Result<(SocketAddr, TcpListener), Failure> {
+    let (listen, address) = addresses(daemon, listen, advertise)?;
     if !description::is_own(address.ip()) {
         return Err(Failure::new(ErrorCode::BadRequest, format!("{} is no address of this host", address.ip())));
     }
-    Ok(address)
+    Ok((address, bind(daemon, listen).await?))
 }
 
 fn no_address() -> Failure {
@@ -123,19 +162,34 @@ async fn init(
     Json(request): Json<InitRequest>,
 ) -> Result<Json<MemberView>, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
-    let address = address_of(&daemon, request.advertise)?;
+    if let Some(pools) = &request.address_pools {
+        pools.check().map_err(|error| Failure::new(ErrorCode::BadRequest, error.to_string()))?;
+    }
+    let (address, listener) = bind_first(&daemon, request.listen, request.advertise).await?;
     let description = description::describe(&daemon.configuration);
-    let host = FirstHost { address, description, encrypts_networks: request.encrypt_networks };
+    let host = FirstHost {
+        address,
+        description,
+        encrypts_networks: request.encrypt_networks,
+        address_pools: request.address_pools,
+    };
     let identity = bootstrap(&daemon.configuration.state_directory, host, &daemon.tuning())
         .await
         .map_err(|error| Failure::new(ErrorCode::Conflict, chain(&error)))?;
-    begin_as_first(&daemon, identity).await.map(Json)
+    begin_as_first(&daemon, identity, listener).await.map(Json)
 }
 
 /// This host is the only controller of a new or restored cluster. It answers at once.
-pub async fn begin_as_first(daemon: &Arc<Daemon>, identity: NodeIdentity) -> Result<MemberView, Failure> {
+pub async fn begin_as_first(
+    daemon: &Arc<Daemon>,
+    identity: NodeIdentity,
+    listener: TcpListener,
+) -> Result<MemberView, Failure> {
     let view = member_view(&identity);
-    daemon.become_member(identity).await.map_err(|error| Failure::new(ErrorCode::Internal, chain(error.as_ref())))?;
+    daemon
+        .become_member(identity, listener)
+        .await
+        .map_err(|error| Failure::new(ErrorCode::Internal, chain(error.as_ref())))?;
     wait_for_leader(daemon).await;
     wait_until_ready(daemon).await;
     Ok(view)
@@ -146,7 +200,11 @@ async fn join(
     Json(request): Json<JoinClusterRequest>,
 ) -> Result<Json<MemberView>, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
-    let address = description::advertised(&daemon.configuration, request.advertise).ok_or_else(no_address)?;
+    let former = daemon.identity().await;
+    // A member that joins again keeps its listener.
+    let present = Some(*daemon.listen_address.borrow()).filter(|present| *present != daemon.configuration.listen);
+    let (listen, address) =
+        addresses(&daemon, if former.is_some() { present } else { request.listen }, request.advertise)?;
     let target = JoinTarget {
         token: request.token,
         controllers: request.controllers,
@@ -154,7 +212,7 @@ async fn join(
         description: description::describe(&daemon.configuration),
     };
     let directory = &daemon.configuration.state_directory;
-    if let Some(former) = daemon.identity().await {
+    if let Some(former) = former {
         if let Some(session) = daemon.session().await
             && session.all_networks().await.is_ok()
         {
@@ -169,9 +227,13 @@ async fn join(
             return Ok(Json(member_view(&identity)));
         }
     }
+    let listener = bind(&daemon, listen).await?;
     let identity = join_cluster(directory, &target).await.map_err(join_failure)?;
     let view = member_view(&identity);
-    daemon.become_member(identity).await.map_err(|error| Failure::new(ErrorCode::Internal, chain(error.as_ref())))?;
+    daemon
+        .become_member(identity, listener)
+        .await
+        .map_err(|error| Failure::new(ErrorCode::Internal, chain(error.as_ref())))?;
     if view.role == stack_model::NodeRole::Controller {
         wait_for_leader(&daemon).await;
     }

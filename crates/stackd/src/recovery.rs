@@ -17,11 +17,12 @@ use stack_controller::http::Failure;
 use stack_controller::identity::NodeIdentity;
 use stack_controller::recovery::{forget_membership, go_on_alone, restore as restore_state, state_of};
 use stack_engine::RemoveOptions;
+use stack_engine::container::Container;
 
 use crate::daemon::{Daemon, chain};
 use crate::description;
 use crate::format;
-use crate::membership::{address_of, begin_as_first, member_view};
+use crate::membership::{begin_as_first, bind_first, member_view};
 
 /// The agent has this long to end the tasks of a host that leaves. Then they are killed.
 const END_OF_TASKS: Duration = Duration::from_secs(60);
@@ -105,16 +106,21 @@ async fn restore(
 ) -> Result<Json<MemberView>, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
     let state = state_of(&request.backup).map_err(|error| Failure::new(ErrorCode::Unprocessable, chain(&error)))?;
-    let address = address_of(&daemon, request.advertise)?;
+    let (address, listener) = bind_first(&daemon, None, request.advertise).await?;
     let description = description::describe(&daemon.configuration);
-    let host = FirstHost { address, description, encrypts_networks: false };
+    let host = FirstHost { address, description, encrypts_networks: false, address_pools: None };
     let identity = restore_state(&daemon.configuration.state_directory, state, host, &daemon.tuning())
         .await
         .map_err(|error| Failure::new(ErrorCode::Conflict, chain(&error)))?;
-    begin_as_first(&daemon, identity).await.map(Json)
+    begin_as_first(&daemon, identity, listener).await.map(Json)
 }
 
 async fn leave(State(daemon): State<Arc<Daemon>>, Json(request): Json<LeaveRequest>) -> Result<Json<()>, Failure> {
+    // On a task of its own: a client that goes away must not leave half a member behind.
+    daemon.tasks.spawn(leave_cluster(Arc::clone(&daemon), request)).await.map_err(|error| internal(&error))?
+}
+
+async fn leave_cluster(daemon: Arc<Daemon>, request: LeaveRequest) -> Result<Json<()>, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
     let Some(identity) = daemon.identity().await else {
         return Err(Failure::new(ErrorCode::Conflict, "this host is in no cluster"));
@@ -160,20 +166,23 @@ pub async fn confirm_upgrade(State(daemon): State<Arc<Daemon>>) -> Result<Json<b
 }
 
 /// Ends the tasks and the controller of this host, and forgets its cluster. `is_known`: the cluster lets it go.
-async fn end_membership(daemon: &Daemon, identity: &NodeIdentity, is_known: bool) -> Result<(), Failure> {
+async fn end_membership(daemon: &Arc<Daemon>, identity: &NodeIdentity, is_known: bool) -> Result<(), Failure> {
     if is_known {
         wait_for_release(daemon, identity).await;
     }
     if let Some(session) = daemon.session().await {
         session.give_up_tasks().await;
     }
-    end_tasks(daemon).await;
-    if let Some(controller) = daemon.controller().await {
-        daemon.set_controller(None, Some("this host leaves its cluster".to_owned())).await;
-        controller.shutdown().await;
-    }
+    wait_for_tasks(daemon).await;
+    let has_stopped = daemon.stop_member().await;
+    remove_tasks(daemon).await;
     let forgotten = forget_membership(&daemon.configuration.state_directory);
-    daemon.begin_again.notify_one();
+    if has_stopped && forgotten.is_ok() {
+        daemon.become_standalone().await;
+    } else {
+        tracing::warn!("the membership did not end cleanly: the daemon starts again");
+        daemon.begin_again.notify_one();
+    }
     forgotten.map_err(|error| internal(&error))?;
     tracing::info!(cluster = identity.cluster_id, "this host left its cluster; its volumes and images stay");
     Ok(())
@@ -188,15 +197,21 @@ async fn wait_for_release(daemon: &Daemon, identity: &NodeIdentity) {
     }
 }
 
-/// Waits until the agent has ended the containers of tasks, and removes those that are left.
-async fn end_tasks(daemon: &Daemon) {
-    let tasks = || daemon.engine.list().into_iter().filter(|container| container.labels.contains_key(TASK_LABEL));
+fn task_containers(daemon: &Daemon) -> impl Iterator<Item = Container> {
+    daemon.engine.list().into_iter().filter(|container| container.labels.contains_key(TASK_LABEL))
+}
+
+/// Waits until the agent has ended the containers of tasks.
+async fn wait_for_tasks(daemon: &Daemon) {
     let until = Instant::now() + END_OF_TASKS;
     let has_agent = daemon.session().await.is_some();
-    while has_agent && tasks().next().is_some() && Instant::now() < until {
+    while has_agent && task_containers(daemon).next().is_some() && Instant::now() < until {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    for container in tasks() {
+}
+
+async fn remove_tasks(daemon: &Daemon) {
+    for container in task_containers(daemon) {
         let options = RemoveOptions { force: true, volumes: false };
         if let Err(error) = daemon.engine.remove(&container.id, options).await {
             tracing::warn!(container = %container.id, error = %chain(&error), "the container of a former task is still there");

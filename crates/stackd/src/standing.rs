@@ -63,8 +63,8 @@ impl Daemon {
         tracing::error!(reason, "the cluster refuses this host: it starts no tasks and no controller, and asks again");
         self.standing.send_replace(Standing::Refused(reason));
         let daemon = Arc::clone(self);
-        self.tasks.spawn(async move {
-            let stop = daemon.stop.clone();
+        self.member_tasks.spawn(async move {
+            let stop = daemon.member_tasks.token();
             tokio::select! {
                 () = stop.cancelled() => {}
                 () = daemon.ask_again(identity, life) => {}

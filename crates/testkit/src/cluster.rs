@@ -55,6 +55,7 @@ impl Cluster {
                 worker_token: secret(),
                 controller_token: secret(),
                 encrypts_networks: false,
+                address_pools: None,
             },
         });
         for number in 1..=count {

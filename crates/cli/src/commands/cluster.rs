@@ -24,7 +24,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode, Failure> {
     match command {
         ClusterCommand::Init { advertise, encrypt_networks, format } => {
-            let request = InitRequest { advertise, encrypt_networks };
+            let request = InitRequest { advertise, encrypt_networks, ..InitRequest::default() };
             let member: MemberView =
                 session.local()?.call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&request), JOIN_TIMEOUT).await?;
             print_member(&member, format)?;
@@ -40,7 +40,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
                 Some(token) => token,
                 None => read_token(token_file.as_deref().unwrap_or(Path::new("-")))?,
             };
-            let request = JoinClusterRequest { token: token.trim().to_owned(), controllers, advertise };
+            let request = JoinClusterRequest { token: token.trim().to_owned(), controllers, advertise, listen: None };
             let client = session.local()?;
             let before: LocalView = client.invoke(routes::LOCAL, &[], QUICK).await?;
             let member: MemberView =

@@ -40,7 +40,8 @@ async fn tokens(client: &Client) -> Result<TokensView, SetupError> {
 }
 
 async fn enter(host: &Host, token: &str, first: &MemberAddress) -> Result<(), SetupError> {
-    let request = JoinClusterRequest { token: token.to_owned(), controllers: vec![first.0], advertise: None };
+    let request =
+        JoinClusterRequest { token: token.to_owned(), controllers: vec![first.0], advertise: None, listen: None };
     let _: MemberView = socket(host)?
         .call(routes::CLUSTER_JOIN, &[], None::<&()>, Some(&request), FORMING)
         .await

@@ -60,6 +60,9 @@ pub(super) async fn join(
     }
     let raft_id = body.raft_id.filter(|_| role == NodeRole::Controller);
     let state = context.store.state();
+    if role == NodeRole::Controller {
+        super::error::readable_by_new_controller(&state, body.description.protocol)?;
+    }
     let is_member = match state.nodes.get(&body.node) {
         None => false,
         Some(member) => {

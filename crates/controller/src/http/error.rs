@@ -4,7 +4,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use stack_api::{ErrorBody, ErrorCode};
 use stack_model::StackSpec;
-use stack_model::node::RUNS_JOBS;
+use stack_model::node::{RUNS_JOBS, SWARM_OPTIONS};
 use stack_model::spec::VolumeSpec;
 use stack_planner::Rejected;
 
@@ -56,8 +56,22 @@ pub(super) fn known_to_all(state: &stack_planner::State, protocol: u32, what: &s
     Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on all controllers first"))
 }
 
+/// Refuses a new controller of an earlier release if it could not read the state.
+pub(super) fn readable_by_new_controller(state: &stack_planner::State, protocol: u32) -> Result<(), Failure> {
+    let has_pools = state.identity.as_ref().is_some_and(|identity| identity.address_pools.is_some());
+    let has_platforms = state.services.values().any(|service| !service.spec.placement.platforms.is_empty());
+    if protocol >= SWARM_OPTIONS || !(has_pools || has_platforms) {
+        return Ok(());
+    }
+    let message = "this host has an earlier release, and cannot read the cluster's address pools or platforms";
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on it first"))
+}
+
 /// Refuses a stack that a host of an earlier release could not read.
 pub(super) fn readable_by_all(state: &stack_planner::State, spec: &StackSpec) -> Result<(), Failure> {
+    if spec.services.values().any(|service| !service.placement.platforms.is_empty()) {
+        known_to_all(state, SWARM_OPTIONS, "place tasks by platform")?;
+    }
     if let Some((name, _)) = spec.services.iter().find(|(_, service)| service.mode.is_job()) {
         known_to_all(state, RUNS_JOBS, &format!("run the job `{name}`"))?;
     }

@@ -41,7 +41,10 @@ pub(super) async fn set(
         return Err(left_behind());
     }
     let raft_id = match body.role {
-        NodeRole::Controller => Some(rand::rng().random_range(1..u64::MAX)),
+        NodeRole::Controller => {
+            super::error::readable_by_new_controller(&state, node.description.protocol)?;
+            Some(rand::rng().random_range(1..u64::MAX))
+        }
         NodeRole::Worker => {
             nodes::keep_majority(&context, &state, node)?;
             None

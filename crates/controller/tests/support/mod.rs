@@ -155,7 +155,8 @@ impl Host {
             let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().with_ansi(false).try_init();
         }
         let directory = tempfile::tempdir().unwrap();
-        let host = FirstHost { address, description: description("one"), encrypts_networks: false };
+        let host =
+            FirstHost { address, description: description("one"), encrypts_networks: false, address_pools: None };
         let identity = bootstrap(directory.path(), host, &tuning).await.unwrap();
         let mut host =
             Self { directory, address, listen, identity, tuning, clock_error: Arc::default(), running: None };

@@ -10,6 +10,7 @@ use stack_model::spec::{
     NetworkAttachment, NetworkMode, NetworkSpec, PublishMode, PublishedPort, RestartCondition, SeccompProfile,
     SelinuxOptions, ServiceMode, ServiceSpec, UpdateOrder, UpdatePolicy, VolumeSpec,
 };
+use stack_model::swarm::Platform;
 use stack_model::{FileKind, FileReference, Milliseconds, ServiceKey, ServiceName, SharedFile, StackSpec};
 use stack_oci::{Protocol, Reference, Ulimit};
 use stack_planner::State;
@@ -19,7 +20,7 @@ use super::files;
 use super::former::{is_rolled_back, restore_references};
 use super::names::{ALONE, IMAGE, NAMESPACE, OWN_NAME};
 use super::refused::Refused;
-use super::{check, describe};
+use super::{as_sent, check, describe};
 use crate::encode::network::between_id;
 use crate::encode::text::identifier;
 
@@ -131,6 +132,7 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
         });
         spec.ports = ports.collect::<Outcome<_>>()?;
     });
+    as_sent::record(new, &mut spec.labels);
     stack.services.insert(name.clone(), spec);
     Ok(old.task_template.force_update != template.force_update && present.is_some())
 }
@@ -268,6 +270,10 @@ impl Putting<'_> {
         changed!(before, after, preferences => {
             let spread = after.preferences.iter().filter_map(|preference| preference.spread.as_ref());
             spec.placement.spread = spread.map(|spread| spread.spread_descriptor.clone()).collect();
+        });
+        changed!(before, after, platforms => {
+            let platform = |one: &docker::Platform| Platform { os: one.os.clone(), architecture: one.architecture.clone() };
+            spec.placement.platforms = after.platforms.iter().map(platform).collect();
         });
         changed!(before, after, max_replicas => {
             let most = number("Placement.MaxReplicas", after.max_replicas)?;

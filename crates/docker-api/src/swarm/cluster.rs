@@ -29,10 +29,16 @@ fn created(state: &State) -> Timestamp {
     state.nodes.values().map(|node| node.joined_at).min().unwrap_or_default()
 }
 
+/// Whether two states are of one cluster. A host can leave its cluster and join another, whose revisions start anew.
+pub fn is_same(one: &State, other: &State) -> bool {
+    one.identity.as_ref().map(|one| &one.cluster_id) == other.identity.as_ref().map(|other| &other.cluster_id)
+}
+
 /// The document of the cluster. Its tokens are asked for.
 pub fn document(state: &State) -> Value {
     let id = state.identity.as_ref().map(|identity| identity.cluster_id.as_str()).unwrap_or_default();
     let time = milliseconds(created(state).0);
+    let addresses = stack_planner::networks::address_pools(state);
     json!({
         "ID": id,
         // Its settings are those of the daemons: clients change nothing here.
@@ -51,8 +57,8 @@ pub fn document(state: &State) -> Value {
         },
         "TLSInfo": tls(state),
         "RootRotationInProgress": false,
-        "DefaultAddrPool": null,
-        "SubnetSize": 22,
+        "DefaultAddrPool": addresses.pools,
+        "SubnetSize": addresses.subnet_size,
         "DataPathPort": 4789,
     })
 }

@@ -10,6 +10,7 @@ use stack_model::spec::{
 };
 use stack_model::{FileKind, Milliseconds, ServiceKey, TaskFile, TaskSpec};
 
+use super::as_sent;
 use super::documents as docker;
 use super::names::{ALONE, IMAGE, NAMESPACE, OWN_NAME, file_id, service_name};
 use crate::encode::network::between_id;
@@ -23,10 +24,13 @@ pub fn nanoseconds(span: Milliseconds) -> i64 {
     signed(span.0.saturating_mul(1_000_000))
 }
 
-/// An image with its digest, as Swarm pins it.
+/// An image with its tag and digest, as Swarm pins it.
 pub fn image(image: &Image) -> String {
     match &image.digest {
-        Some(digest) if !image.reference.contains('@') => format!("{}@{digest}", image.reference),
+        Some(digest) if !image.reference.contains('@') => {
+            let has_tag = image.reference.rsplit('/').next().is_some_and(|name| name.contains(':'));
+            format!("{}{}@{digest}", image.reference, if has_tag { "" } else { ":latest" })
+        }
         _ => image.reference.clone(),
     }
 }
@@ -35,6 +39,7 @@ pub fn image(image: &Image) -> String {
 pub fn labels(key: &ServiceKey, spec: &ServiceSpec) -> BTreeMap<String, String> {
     let mut labels = spec.labels.clone();
     labels.remove(OWN_NAME);
+    labels.remove(as_sent::LABEL);
     if labels.remove(ALONE).is_none() {
         labels.insert(NAMESPACE.to_owned(), key.stack.to_string());
         labels.entry(IMAGE.to_owned()).or_insert_with(|| spec.container.image.reference.clone());
@@ -64,7 +69,7 @@ pub fn service(key: &ServiceKey, spec: &ServiceSpec, task_spec: &TaskSpec) -> do
         },
         ServiceMode::GlobalJob => docker::Mode { global_job: Some(docker::Nothing {}), ..docker::Mode::default() },
     };
-    docker::ServiceSpec {
+    let normal = docker::ServiceSpec {
         name: service_name(key, &spec.labels),
         labels: labels(key, spec),
         task_template,
@@ -73,7 +78,8 @@ pub fn service(key: &ServiceKey, spec: &ServiceSpec, task_spec: &TaskSpec) -> do
         rollback_config: spec.rollback.as_ref().map(update),
         networks: Vec::new(),
         endpoint_spec: Some(endpoint(spec)),
-    }
+    };
+    as_sent::restore(&normal, &spec.labels).unwrap_or(normal)
 }
 
 /// How the name of a service is resolved, and its published ports.
@@ -129,7 +135,11 @@ pub fn placement(placement: &Placement) -> docker::Placement {
         constraints: placement.constraints.iter().map(constraint).collect(),
         preferences: placement.spread.iter().map(spread).collect(),
         max_replicas: placement.max_replicas_per_node.unwrap_or_default().into(),
-        platforms: Vec::new(),
+        platforms: placement
+            .platforms
+            .iter()
+            .map(|one| docker::Platform { architecture: one.architecture.clone(), os: one.os.clone() })
+            .collect(),
     }
 }
 

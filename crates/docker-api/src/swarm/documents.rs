@@ -366,7 +366,15 @@ documents! {
         /// On one node.
         max_replicas: u64,
         /// Of the image; written by clients.
-        platforms: Vec<Value>,
+        platforms: Vec<Platform>,
+    }
+    /// A platform that tasks may run on.
+    Platform {
+        /// `amd64`, `x86_64`.
+        architecture: String,
+        /// `linux`.
+        #[serde(rename = "OS")]
+        os: String,
     }
     /// Even distribution.
     Preference {

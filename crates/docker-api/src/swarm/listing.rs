@@ -10,6 +10,8 @@ use stack_model::ServiceKey;
 use stack_planner::events::touched_services;
 use stack_planner::{Service, State};
 
+use super::cluster::is_same;
+
 pub struct Listing {
     state: Arc<State>,
     /// An array.
@@ -25,6 +27,7 @@ impl Listing {
         former: Option<&Self>,
         documents: impl Fn(&'a ServiceKey, &'a Service) -> Vec<T>,
     ) -> serde_json::Result<Self> {
+        let former = former.filter(|former| is_same(&former.state, state));
         let mut body = Vec::with_capacity(former.map_or(0, |former| former.body.len() + former.body.len() / 16));
         let former: Option<(&Self, BTreeSet<ServiceKey>)> =
             former.and_then(|former| Some((former, touched_services(&former.state, state)?)));
@@ -52,6 +55,6 @@ impl Listing {
 
     /// Whether it shows this state.
     pub fn is_of(&self, state: &State) -> bool {
-        self.state.revision == state.revision
+        self.state.revision == state.revision && is_same(&self.state, state)
     }
 }

@@ -1,6 +1,7 @@
 //! Pure. The cluster as Docker Swarm's API shows it, and what that API asks of it.
 
 pub mod accept;
+mod as_sent;
 mod check;
 pub mod cluster;
 pub mod constraint;

@@ -43,6 +43,9 @@ pub enum Refused {
     /// It does not fit to what there is.
     #[error("{0}")]
     Conflict(String),
+    /// This host cannot join or leave now.
+    #[error("{0}")]
+    Membership(String),
 }
 
 impl Refused {
@@ -52,6 +55,7 @@ impl Refused {
             Self::NotFound { .. } => StatusCode::NOT_FOUND,
             Self::Ambiguous { .. } | Self::Invalid(_) | Self::NotSupported(_) => StatusCode::BAD_REQUEST,
             Self::Exists { .. } | Self::OutOfSequence | Self::Conflict(_) => StatusCode::CONFLICT,
+            Self::Membership(_) => StatusCode::SERVICE_UNAVAILABLE,
         }
     }
 

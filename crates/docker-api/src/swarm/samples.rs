@@ -31,6 +31,7 @@ pub fn cluster(nodes: u32, stacks: Vec<StackSpec>, contents: &Contents) -> State
         worker_token: secret("w"),
         controller_token: secret("c"),
         encrypts_networks: false,
+        address_pools: None,
     };
     put(&mut state, Command::Initialize { identity });
     for number in 0..nodes {

@@ -116,6 +116,35 @@ fn a_change_of_one_field_leaves_all_others() {
 }
 
 #[test]
+fn a_spec_comes_back_as_it_was_sent() {
+    let sent = [
+        ("/TaskTemplate/ForceUpdate", json!(3)),
+        ("/UpdateConfig/Delay", json!(5)),
+        ("/UpdateConfig/MaxFailureRatio", json!(0.3333)),
+        ("/TaskTemplate/Resources/Limits/NanoCPUs", json!(3_500_000)),
+        ("/TaskTemplate/ContainerSpec/Configs/0/File/Name", json!("app.conf")),
+        ("/TaskTemplate/ContainerSpec/Secrets/0/File/Name", json!("/run/secrets/key")),
+        (
+            "/TaskTemplate/Placement",
+            json!({"Constraints": ["node.role == manager"], "Platforms": [{"Architecture": "x86_64"}]}),
+        ),
+        ("/Labels", json!({"com.docker.stack.namespace": "shop", "com.docker.stack.image": "team/web:1"})),
+    ];
+    let send =
+        |spec: &mut Value| sent.iter().for_each(|(place, value)| *spec.pointer_mut(place).unwrap() = value.clone());
+    let stack = changed(&state(), send).unwrap();
+    let state = cluster(2, vec![stack.clone()], &Contents::from([(content(), Content(Vec::new()))]));
+    let check = |spec: &mut Value| sent.iter().for_each(|(place, value)| assert_eq!(spec.pointer(place), Some(value)));
+    assert_eq!(changed(&state, check).unwrap(), stack);
+
+    let service = &state.services[&web()];
+    let mut edited = (*service.spec).clone();
+    edited.update.delay = stack_model::Milliseconds(7);
+    let shown = describe::service(&web(), &edited, &service.task_spec);
+    assert_eq!(shown.update_config.unwrap().delay, 7_000_000, "a change by another client is not hidden");
+}
+
+#[test]
 fn what_cannot_be_is_refused_with_its_place() {
     let state = state();
     for (place, value, said) in [

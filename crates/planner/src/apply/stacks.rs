@@ -81,7 +81,11 @@ pub(super) fn put_stack(
         if entry.origin.is_some() {
             stack.origin.clone_from(&entry.origin);
         }
-        return Ok(Applied { revision: stack.revision, changed: false, skipped: 0 });
+        let revision = stack.revision;
+        if let Scope::Service { service: Some(service), .. } = scope {
+            super::stamps::touch(state, &ServiceKey { stack: spec.name, service: service.clone() });
+        }
+        return Ok(Applied { revision, changed: false, skipped: 0 });
     }
 
     state.networks = networks;

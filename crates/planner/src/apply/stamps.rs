@@ -3,14 +3,24 @@
 use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
-use stack_model::node::EDITS;
-use stack_model::{Node, Stamp, Timestamp};
+use stack_model::node::{EDITS, SWARM_OPTIONS};
+use stack_model::{Node, ServiceKey, Stamp, Timestamp};
 
 use crate::state::{Service, ServiceRecord, State, UpdateState};
 
 /// The stamp of the present entry. Unknown while a controller of an earlier release is there: it would not record the same.
 pub(crate) fn present(state: &State) -> Stamp {
     if state.controllers_know(EDITS) { Stamp { revision: state.revision, time: state.time } } else { Stamp::default() }
+}
+
+/// Stamps a service after an edit that changed nothing: Docker's clients take a new `Version.Index` as the receipt of their update.
+pub(super) fn touch(state: &mut State, key: &ServiceKey) {
+    let stamp = present(state);
+    if state.controllers_know(SWARM_OPTIONS)
+        && let Some(record) = state.services.get_mut(key).and_then(|service| service.record.as_mut())
+    {
+        record.stamp = stamp;
+    }
 }
 
 /// Costs as much as the entry changed.
@@ -64,7 +74,7 @@ fn next(old: &Service, new: &Service, stamp: Stamp, oldest: Timestamp) -> Option
         let former = (old.version == new.version).then(|| Arc::clone(&old.spec));
         return Some(ServiceRecord { created_at, stamp, former, rollout: None });
     }
-    let mut record = old.record.clone()?;
+    let mut record = new.record.clone()?;
     let has_ended = new.update.as_ref().is_none_or(|update| matches!(update.state, UpdateState::RolledBack { .. }));
     if let Some(update) = old.update.as_ref().filter(|_| has_ended && old.update != new.update) {
         record.rollout = Some((update.started_at, stamp.time));

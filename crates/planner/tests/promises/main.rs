@@ -25,4 +25,5 @@ mod networks;
 mod properties;
 mod services;
 mod successors;
+mod swarm_options;
 mod volumes;

@@ -277,7 +277,7 @@ fn placement(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
     }
     // 0 is any number, as for Swarm.
     let max = fields.count("max_replicas_per_node", journal).filter(|most| *most > 0);
-    Placement { constraints, spread, max_replicas_per_node: max }
+    Placement { constraints, spread, max_replicas_per_node: max, platforms: Vec::new() }
 }
 
 fn is_attribute(text: &str) -> bool {

@@ -39,6 +39,7 @@ impl World {
                 worker_token: secret(),
                 controller_token: secret(),
                 encrypts_networks: false,
+                address_pools: None,
             },
         })?;
         let count = self.dice.between(2, 5);

@@ -2,6 +2,7 @@
 
 mod commands;
 mod examples;
+mod membership;
 mod nonsense;
 mod programs;
 mod requests;

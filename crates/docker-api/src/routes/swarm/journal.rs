@@ -9,7 +9,7 @@ use stack_planner::State;
 use tokio::sync::broadcast;
 
 use crate::encode::event::Message;
-use crate::swarm::happenings;
+use crate::swarm::{cluster, happenings};
 
 /// The number of kept events.
 const KEPT: usize = 1024;
@@ -30,6 +30,10 @@ impl Journal {
         tokio::spawn(async move {
             let Some(mut before) = states.next().await else { return };
             while let Some(after) = states.next().await {
+                if after.identity.is_some() && !cluster::is_same(&before, &after) {
+                    before = after;
+                    continue;
+                }
                 // A controller that starts again repeats its log.
                 if after.revision <= before.revision {
                     continue;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use stack_api::routes;
+use stack_model::node::SWARM_OPTIONS;
 use stack_model::{ServiceKey, StackName, StackSpec};
 use stack_planner::state::State as ClusterState;
 
@@ -88,6 +89,7 @@ pub async fn create(
 ) -> Result<(StatusCode, Json<Value>), ApiError> {
     let mut wanted: ServiceSpec = json::read(&body)?;
     move_networks(&mut wanted);
+    let warnings = drop_unknown_platforms(&sight.state, &mut wanted);
     let state = &sight.state;
     if wanted.name.is_empty() {
         wanted.name = crate::names::drawn(rand::random(), true);
@@ -114,7 +116,14 @@ pub async fn create(
     change(state, &mut specification(state, &place.key.stack))?;
     keep_login(&daemon, &headers, image(&wanted)).await?;
     edit(&daemon, &place.key.stack, Some(&place.key.service), change).await?;
-    Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": null}))))
+    Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": warnings}))))
+}
+
+/// Docker's CLI sends platforms with every image of a registry, so a refusal would stop all deploys during an upgrade.
+fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<[&'static str; 1]> {
+    let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_know(SWARM_OPTIONS))?;
+    let warning = "Placement.Platforms is ignored: update `stackd` on all controllers first";
+    (!std::mem::take(&mut placement.platforms).is_empty()).then_some([warning])
 }
 
 /// Old clients name the networks beside the template of the tasks.
@@ -138,6 +147,7 @@ pub async fn update(
     in_sequence(&parameters, version(service))?;
     let mut wanted: ServiceSpec = json::read(&body)?;
     move_networks(&mut wanted);
+    let warnings = drop_unknown_platforms(&sight.state, &mut wanted);
     let rolls_back = match parameters.text("rollback").unwrap_or_default() {
         "" | "none" => false,
         "previous" => true,
@@ -159,7 +169,7 @@ pub async fn update(
         keep_login(&daemon, &headers, image(&wanted)).await?;
     }
     edit(&daemon, &key.stack, Some(&key.service), change).await?;
-    Ok(Json(json!({"Warnings": null})))
+    Ok(Json(json!({"Warnings": warnings})))
 }
 
 /// Refuses a change if another one of the same service came first.

@@ -1,0 +1,54 @@
+//! The address on which a member listens for other hosts: `listen` of the configuration, or the one given at `init` or `join`.
+
+use std::io::{self, Write as _};
+use std::net::SocketAddr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::configuration::Configuration;
+
+/// In the state directory, only while the two differ.
+const FILE: &str = "listen.json";
+
+#[derive(Serialize, Deserialize)]
+struct Stored {
+    listen: SocketAddr,
+    /// `listen` of the configuration at that time. A later change of it wins, so that a host can move.
+    configured: SocketAddr,
+}
+
+/// The address of the present membership.
+pub fn load(configuration: &Configuration) -> Result<SocketAddr, String> {
+    let path = configuration.state_directory.join(FILE);
+    match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Stored>(&bytes)?)) {
+        Ok(stored) if stored.configured == configuration.listen => Ok(stored.listen),
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            Err(format!("cannot read {}: {error}", path.display()))
+        }
+        Ok(_) | Err(_) => Ok(configuration.listen),
+    }
+}
+
+/// Called before a new identity is written.
+pub fn store(configuration: &Configuration, listen: SocketAddr) -> io::Result<()> {
+    let directory = &configuration.state_directory;
+    if listen == configuration.listen {
+        return match std::fs::remove_file(directory.join(FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        };
+    }
+    let mut file = tempfile::NamedTempFile::new_in(directory)?;
+    file.write_all(&serde_json::to_vec(&Stored { listen, configured: configuration.listen })?)?;
+    file.as_file().sync_all()?;
+    file.persist(directory.join(FILE))?;
+    std::fs::File::open(directory)?.sync_all()
+}
+
+/// Port 0 stands for `default`.
+pub fn with_default_port(mut address: SocketAddr, default: u16) -> SocketAddr {
+    if address.port() == 0 {
+        address.set_port(default);
+    }
+    address
+}

@@ -1,0 +1,37 @@
+//! The background tasks of a cluster member. They end with the membership, while the engine and the local sockets go on.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+#[derive(Default)]
+pub struct MemberTasks {
+    stop: Mutex<CancellationToken>,
+    tracker: TaskTracker,
+}
+
+impl MemberTasks {
+    /// Is cancelled when the present membership ends, or the daemon.
+    pub fn token(&self) -> CancellationToken {
+        self.stop.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// `task` must end with [`Self::token`].
+    pub fn spawn(&self, task: impl Future<Output: Send + 'static> + Send + 'static) {
+        self.tracker.spawn(task);
+    }
+
+    /// Returns whether all tasks ended in time.
+    pub async fn stop(&self, timeout: Duration) -> bool {
+        self.token().cancel();
+        self.tracker.close();
+        tokio::time::timeout(timeout, self.tracker.wait()).await.is_ok()
+    }
+
+    /// Prepares for the next membership.
+    pub fn reset(&self) {
+        *self.stop.lock().unwrap_or_else(PoisonError::into_inner) = CancellationToken::new();
+    }
+}
