@@ -71,6 +71,7 @@ pub(crate) async fn exec(
     let config = ExecConfig {
         arguments: wanted.command,
         environment: wanted.environment,
+        environment_removed: Vec::new(),
         user: wanted.user,
         working_dir: wanted.working_dir,
         privileged: wanted.privileged,

@@ -38,6 +38,7 @@ pub fn status(container: &Container) -> &'static str {
         ContainerState::Running { .. } if container.paused => "paused",
         ContainerState::Running { .. } => "running",
         ContainerState::Exited(_) if container.restarting => "restarting",
+        ContainerState::Exited(_) if container.has_only_failed_starts() => "created",
         ContainerState::Exited(_) => "exited",
         ContainerState::Removing => "removing",
     }

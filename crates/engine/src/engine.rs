@@ -154,6 +154,8 @@ struct Slot {
     waiting: Waiting,
     /// Who looks at its files.
     copies: Copies,
+    /// Read-locked during a restart, whose stop must not lead to the automatic removal.
+    restarts: Arc<tokio::sync::RwLock<()>>,
     /// Held by whoever reads its log and needs the names of the files.
     log_names: Arc<tokio::sync::RwLock<()>>,
     /// How sending its log goes, once that has begun.
@@ -205,6 +207,7 @@ impl Slot {
             writing: watch::channel(running).0,
             waiting: Waiting::default(),
             copies: Copies::default(),
+            restarts: Arc::default(),
             log_names: Arc::default(),
             delivery: OnceLock::new(),
         }
@@ -389,6 +392,7 @@ impl Engine {
             cgroups: stack_shim::launch::Cgroups::default(),
             users: None,
             selinux: None,
+            previous_run: None,
             state: RecordedState::Created,
         };
         let slot = Arc::new(Slot::new(record.clone(), ContainerState::Created));
@@ -499,6 +503,7 @@ impl Engine {
         };
         let mut record = (*slot.record()).clone();
         record.starts += 1;
+        record.previous_run = last_exit.clone().filter(|exit| !exit.is_failed_start()).or(record.previous_run);
         record.restarts = if again { record.restarts.saturating_add(1) } else { 0 };
         record.stopped = false;
         record.state = RecordedState::Started;
@@ -600,7 +605,8 @@ impl Engine {
     pub async fn remove(&self, id: &ContainerId, options: RemoveOptions) -> Result<(), RemoveError> {
         let slot = self.slot(id).ok_or_else(|| RemoveError::Missing { id: id.clone() })?;
         if options.force {
-            self.stop(id, Some(Duration::ZERO)).await.map_err(|source| RemoveError::Stop { id: id.clone(), source })?;
+            let killed = self.stop_now(&slot, Some(libc::SIGKILL), None).await;
+            killed.map_err(|source| RemoveError::Stop { id: id.clone(), source })?;
         }
         let _turn = slot.turn.lock().await;
         if matches!(slot.current(), ContainerState::Running { .. } | ContainerState::Starting) {
@@ -703,6 +709,7 @@ impl Engine {
             restarts: record.restarts,
             paused,
             restarting,
+            previous_run: record.previous_run.clone(),
             selinux: record.selinux.clone(),
             notes,
         }

@@ -46,7 +46,7 @@ fn events_come_in_the_order_of_their_causes() {
             }
         });
         futures::future::join_all(ends).await;
-        while seen.values().any(|seen| seen.len() < 3) {
+        while seen.values().zip([3, 5].into_iter().cycle()).any(|(seen, count)| seen.len() < count) {
             let event = tokio::time::timeout(support::PATIENCE, events.recv()).await.expect("all is told").unwrap();
             let Happening::Container { id, kind, .. } = event.what else { continue };
             let name = match kind {
@@ -59,8 +59,8 @@ fn events_come_in_the_order_of_their_causes() {
             seen.get_mut(&id).unwrap().push(name);
         }
         for (number, (id, seen)) in seen.iter().enumerate() {
-            let expected = if number % 2 == 0 { ["start", "kill", "die"] } else { ["start", "die", "stop"] };
-            assert_eq!(seen, &expected);
+            let expected = if number % 2 == 0 { "start kill die" } else { "start kill kill die stop" };
+            assert_eq!(seen.join(" "), expected);
             // The restart policy does not apply after an explicit stop or kill.
             assert_eq!(host.engine.inspect(id).unwrap().starts, 1);
         }

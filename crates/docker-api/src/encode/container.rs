@@ -10,8 +10,9 @@ use bollard_stubs::models::{
     ContainerConfig, ContainerInspectResponse, ContainerState as State, ContainerStateStatusEnum, ContainerSummary,
     ContainerSummaryHealth, ContainerSummaryHealthStatusEnum, ContainerSummaryHostConfig,
     ContainerSummaryNetworkSettings, ContainerSummaryStateEnum, ContainerWaitResponse, DriverData, EndpointIpamConfig,
-    EndpointSettings, Health as DockerHealth, HealthConfig, HealthStatusEnum, HealthcheckResult, ImageConfig,
-    MountPoint, MountPointTypeEnum, NetworkSettings, PortBinding, PortMap, PortSummary, PortSummaryTypeEnum,
+    EndpointSettings, Health as DockerHealth, HealthConfig, HealthStatusEnum, HealthcheckResult, HostConfig,
+    ImageConfig, MountPoint, MountPointTypeEnum, NetworkSettings, PortBinding, PortMap, PortSummary,
+    PortSummaryTypeEnum,
 };
 use host_config::host_config;
 pub use older::older_inspect;
@@ -21,6 +22,7 @@ use stack_engine::container::{
     Container, ContainerMountSource, ContainerState, ExitStatus, Health, Healthcheck, ImageDefaults, NetworkMode,
     ProbeOutcome, volumes,
 };
+use stack_engine::copying::clean;
 use stack_engine::network::{Attachment, Endpoint, NetworkEndpoint, Protocol, USUAL_NETWORK};
 use stack_engine::overlay::OverlayEndpoint;
 use stack_engine::selinux::Relabel;
@@ -210,7 +212,11 @@ impl Subject {
         let defaults = ImageDefaults { volumes: list(&self.image.volumes), ..ImageDefaults::default() };
         let mut all = Vec::new();
         // What `--tmpfs` asked for is told by itself.
-        let tmpfs = self.asked().and_then(|asked| asked.host_config.tmpfs).unwrap_or_default();
+        let asked = self.asked().map(|asked| asked.host_config);
+        let tmpfs = asked.as_ref().and_then(|asked| asked.tmpfs.clone()).unwrap_or_default();
+        let mode = |target: &str, default: &str| {
+            asked.as_ref().map_or(default, |asked| mount_mode(asked, target, default)).to_owned()
+        };
         for mount in config.mounts.iter().filter(|mount| !tmpfs.contains_key(&mount.target)) {
             let point = match &mount.source {
                 ContainerMountSource::Bind { path, propagation, .. } => MountPoint {
@@ -236,8 +242,8 @@ impl Subject {
                 ContainerMountSource::Volume { .. } => continue,
             };
             all.push(MountPoint {
-                destination: Some(mount.target.clone()),
-                mode: Some(mount.relabel.map(|how| how.letter().to_owned()).unwrap_or_default()),
+                destination: Some(clean(&mount.target)),
+                mode: Some(mode(&mount.target, mount.relabel.map_or("", Relabel::letter))),
                 rw: Some(!mount.read_only && !matches!(mount.source, ContainerMountSource::Image { .. })),
                 ..point
             });
@@ -251,15 +257,26 @@ impl Subject {
                 typ: Some(MountPointTypeEnum::VOLUME),
                 source: Some(self.volume_paths.get(&volume.name).cloned().unwrap_or_default()),
                 name: Some(volume.name),
-                destination: Some(volume.target),
+                destination: Some(clean(&volume.target)),
                 driver: Some("local".to_owned()),
-                mode: Some(relabel.letter().to_owned()),
+                mode: Some(mode(&volume.target, relabel.letter())),
                 rw: Some(!read_only),
                 propagation: Some(String::new()),
             });
         }
         all
     }
+}
+
+/// The options of `-v` as they were written. Mounts that come from the image or from another container have none.
+fn mount_mode<'a>(asked: &'a HostConfig, target: &str, default: &'a str) -> &'a str {
+    for bind in asked.binds.iter().flatten() {
+        let mut parts = bind.split(':');
+        if parts.nth(1) == Some(target) {
+            return parts.next().unwrap_or(default);
+        }
+    }
+    if asked.mounts.iter().flatten().any(|mount| mount.target.as_deref() == Some(target)) { default } else { "" }
 }
 
 /// The addresses that a container asked for on a network; none where it left the choice to the network.
@@ -361,12 +378,26 @@ fn port_map(ports: &[stack_engine::network::PortBinding], asked: bool) -> PortMa
 /// The ports that a container got, and those that it serves on its networks alone.
 fn ports_given(subject: &Subject) -> PortMap {
     let mut map = port_map(&subject.container.ports, false);
-    if matches!(subject.container.state, ContainerState::Running { .. }) {
+    let config = &subject.container.config;
+    let has_network =
+        config.network_mode == NetworkMode::Networks && !(config.networks.is_empty() && config.overlays.is_empty());
+    if has_network && matches!(subject.container.state, ContainerState::Running { .. }) {
         for port in exposed_ports(subject) {
             map.entry(port).or_insert(None);
         }
     }
     map
+}
+
+/// The ports that `docker ps` shows without an arrow.
+fn unpublished_ports(subject: &Subject) -> Vec<PortSummary> {
+    let summary = |(port, bindings): (String, Option<_>)| {
+        let (number, protocol) = port.split_once('/').filter(|_| bindings.is_none())?;
+        Some(PortSummary { private_port: number.parse().ok()?, typ: protocol.parse().ok(), ..PortSummary::default() })
+    };
+    let mut all: Vec<PortSummary> = ports_given(subject).into_iter().filter_map(summary).collect();
+    all.sort_by_key(|port| (port.private_port, port.typ));
+    all
 }
 
 /// What the image, the container and its published ports say that it serves.
@@ -393,6 +424,7 @@ pub fn status_text(container: &Container, now: u64) -> String {
         ContainerState::Exited(status) if container.restarting => {
             format!("Restarting ({}) {} ago", status.code, since(status.finished_at))
         }
+        ContainerState::Exited(_) if container.has_only_failed_starts() => "Created".to_owned(),
         ContainerState::Exited(status) => format!("Exited ({}) {} ago", status.code, since(status.finished_at)),
         ContainerState::Running { started_at, .. } => {
             let health = match container.health.as_ref().map(|state| state.health) {
@@ -415,6 +447,7 @@ pub fn summary(subject: &Subject, now: u64) -> ContainerSummary {
         ContainerState::Running { .. } if container.paused => ContainerSummaryStateEnum::PAUSED,
         ContainerState::Running { .. } => ContainerSummaryStateEnum::RUNNING,
         ContainerState::Exited(_) if container.restarting => ContainerSummaryStateEnum::RESTARTING,
+        ContainerState::Exited(_) if container.has_only_failed_starts() => ContainerSummaryStateEnum::CREATED,
         ContainerState::Exited(_) => ContainerSummaryStateEnum::EXITED,
         ContainerState::Removing => ContainerSummaryStateEnum::REMOVING,
     };
@@ -440,7 +473,7 @@ pub fn summary(subject: &Subject, now: u64) -> ContainerSummary {
         image_id: Some(subject.image_id.clone()),
         command: Some(subject.arguments().join(" ")),
         created: Some(seconds(container.created_at)),
-        ports: Some(ports.collect()),
+        ports: Some(ports.chain(unpublished_ports(subject)).collect()),
         labels: Some(container.labels.clone().into_iter().collect()),
         state: Some(state),
         status: Some(status_text(container, now)),
@@ -461,12 +494,13 @@ pub fn inspect(subject: &Subject) -> ContainerInspectResponse {
     let container = &subject.container;
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
     let mut arguments = subject.arguments().into_iter();
+    let state = state(container);
     ContainerInspectResponse {
         id: Some(container.id.to_string()),
         created: Some(milliseconds(container.created_at)),
         path: Some(arguments.next().unwrap_or_default()),
         args: Some(arguments.collect()),
-        state: Some(state(container)),
+        state: Some(State { health: state.health.or_else(|| health_after_exit(subject)), ..state }),
         image: Some(subject.image_id.clone()),
         name: Some(format!("/{}", container.name)),
         restart_count: Some(i64::from(container.restarts)),
@@ -492,12 +526,26 @@ pub fn inspect(subject: &Subject) -> ContainerInspectResponse {
     }
 }
 
+/// Scripts that wait for `.State.Health.Status` must learn that the container has ended.
+fn health_after_exit(subject: &Subject) -> Option<DockerHealth> {
+    let container = &subject.container;
+    let own = container.config.healthcheck.as_ref().and_then(|check| check.test.first());
+    let kind = own.or_else(|| subject.image.healthcheck.as_ref()?.test.as_ref()?.first())?;
+    let has_ended = matches!(container.state, ContainerState::Exited(_)) && !container.has_only_failed_starts();
+    (has_ended && kind != "NONE").then(|| DockerHealth {
+        status: Some(HealthStatusEnum::UNHEALTHY),
+        failing_streak: Some(0),
+        log: Some(Vec::new()),
+    })
+}
+
 fn state(container: &Container) -> State {
     let status = match container.state {
         ContainerState::Created | ContainerState::Starting => ContainerStateStatusEnum::CREATED,
         ContainerState::Running { .. } if container.paused => ContainerStateStatusEnum::PAUSED,
         ContainerState::Running { .. } => ContainerStateStatusEnum::RUNNING,
         ContainerState::Exited(_) if container.restarting => ContainerStateStatusEnum::RESTARTING,
+        ContainerState::Exited(_) if container.has_only_failed_starts() => ContainerStateStatusEnum::CREATED,
         ContainerState::Exited(_) => ContainerStateStatusEnum::EXITED,
         ContainerState::Removing => ContainerStateStatusEnum::REMOVING,
     };
@@ -510,6 +558,7 @@ fn state(container: &Container) -> State {
         failing_streak: Some(i64::from(state.failing_streak)),
         log: Some(state.log.iter().map(probed).collect()),
     });
+    let time = |time: Option<u64>| Some(time.map_or_else(|| NEVER.to_owned(), milliseconds));
     let base = State {
         status: Some(status),
         // One that is on its way back counts as one that runs.
@@ -521,8 +570,8 @@ fn state(container: &Container) -> State {
         pid: Some(0),
         exit_code: Some(0),
         error: Some(String::new()),
-        started_at: Some(NEVER.to_owned()),
-        finished_at: Some(NEVER.to_owned()),
+        started_at: time(container.previous_run.as_ref().and_then(|run| run.started_at)),
+        finished_at: time(container.previous_run.as_ref().map(|run| run.finished_at)),
         health,
     };
     match &container.state {
@@ -533,11 +582,14 @@ fn state(container: &Container) -> State {
             started_at: Some(milliseconds(*started_at)),
             ..base
         },
+        ContainerState::Exited(exit) if exit.is_failed_start() => {
+            State { exit_code: Some(i64::from(exit.code)), error: Some(exit.error.clone().unwrap_or_default()), ..base }
+        }
         ContainerState::Exited(exit) => State {
             oom_killed: Some(exit.oom),
             exit_code: Some(i64::from(exit.code)),
             error: Some(exit.error.clone().unwrap_or_default()),
-            started_at: Some(exit.started_at.map_or_else(|| NEVER.to_owned(), milliseconds)),
+            started_at: time(exit.started_at),
             finished_at: Some(milliseconds(exit.finished_at)),
             ..base
         },
@@ -599,7 +651,9 @@ pub fn config(subject: &Subject) -> ContainerConfig {
         entrypoint: Some(subject.entrypoint()).filter(|entrypoint| !entrypoint.is_empty()),
         labels: Some(container.labels.clone().into_iter().collect()),
         stop_signal: config.stop_signal.clone().or_else(|| image.stop_signal.clone()),
-        stop_timeout: config.stop_grace.map(|grace| signed(grace.as_secs())),
+        stop_timeout: config
+            .stop_grace
+            .map(|grace| if grace.as_secs() == u64::from(u32::MAX) { -1 } else { signed(grace.as_secs()) }),
         ..ContainerConfig::default()
     }
 }

@@ -93,7 +93,14 @@ impl Daemon {
                     known.as_ref().map_or_else(|| container.image_digest.clone(), |(image, _)| image.id.to_string());
                 let image = known.as_ref().and_then(|(_, configuration)| configuration.config.clone());
                 let volume_paths = self.volume_paths(&container, image.as_ref());
-                let attachment = self.engine.networks().attachment(container.id.as_str()).unwrap_or_default();
+                // Its addresses are released a moment after its exit.
+                let has_exited = matches!(container.state, ContainerState::Exited(_));
+                let attachment = self
+                    .engine
+                    .networks()
+                    .attachment(container.id.as_str())
+                    .filter(|_| !has_exited)
+                    .unwrap_or_default();
                 let execs = self.engine.execs_of(&container.id).iter().map(|exec| exec.id.to_string()).collect();
                 let image_bytes = known.as_ref().map_or(0, |(image, _)| image.size_bytes);
                 let linked = container.config.links.iter();

@@ -74,6 +74,12 @@ impl Daemon {
         }
         let creation = asked.clone().translate(&self.world(&asked, &image, between), version).map_err(needed)?;
         for mount in &creation.config.mounts {
+            if let ContainerMountSource::Bind { path, create_host_path: false, .. } = &mount.source
+                && !path.exists()
+            {
+                let problem = "invalid mount config for type \"bind\": bind source path does not exist";
+                return Err(CreationError::Said(format!("{problem}: {}", path.display())).into());
+            }
             if let ContainerMountSource::Image { reference, .. } = &mount.source {
                 self.engine.images().get(reference).map_err(|error| needed(error.into()))?;
             }

@@ -79,6 +79,7 @@ pub async fn create(
     DetachKeys::decode(asked.detach_keys.as_deref().unwrap_or_default())?;
     let config = ExecConfig {
         arguments,
+        environment_removed: asked.env.iter().flatten().filter(|entry| !entry.contains('=')).cloned().collect(),
         environment: environment(asked.env),
         user: nonempty(asked.user),
         working_dir: nonempty(asked.working_dir),

@@ -130,7 +130,7 @@ fn the_life_of_a_container() {
             assert_eq!((&event["Actor"]["Attributes"]["name"], &event["id"]), (&json!("web"), &json!(WEB)));
             actions.push(event["Action"].as_str().unwrap().to_owned());
         }
-        assert_eq!(actions, ["create", "start", "die", "stop", "start", "restart", "kill", "die", "destroy"]);
+        assert_eq!(actions, ["create", "start", "kill", "die", "stop", "start", "restart", "kill", "die", "destroy"]);
     });
 }
 

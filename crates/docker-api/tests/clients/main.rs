@@ -15,6 +15,7 @@ mod committing;
 mod compose;
 mod copying;
 mod docker_py;
+mod generated;
 mod grpc;
 mod happenings;
 mod host_settings;

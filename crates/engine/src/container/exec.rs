@@ -77,6 +77,9 @@ pub struct ExecConfig {
     pub arguments: Vec<String>,
     /// Added to the container's environment.
     pub environment: BTreeMap<String, String>,
+    /// Names of the container's variables that it does not get.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub environment_removed: Vec<String>,
     /// In place of the container's.
     pub user: Option<String>,
     /// In place of the container's.

@@ -104,7 +104,12 @@ pub(crate) fn request(
         // A process beside the first has the limits that the container's other processes have, not its OOM score.
         ..container.clone()
     };
+    for (name, value) in launcher.link_variables(record).iter().filter_map(|entry| entry.split_once('=')) {
+        adjusted.environment.entry(name.to_owned()).or_insert_with(|| value.to_owned());
+    }
     adjusted.environment.extend(config.environment.clone());
+    adjusted.environment_removed.retain(|name| !config.environment.contains_key(name));
+    adjusted.environment_removed.extend(config.environment_removed.clone());
     let refused = |source| ExecError::Spec { id: id.clone(), source };
     if config.arguments.is_empty() {
         return Err(refused(spec::SpecError::NoCommand { image: container.image.clone() }));

@@ -94,6 +94,8 @@ pub struct Container {
     pub paused: bool,
     /// It has ended, and will be started again.
     pub restarting: bool,
+    /// The end of the last run before the newest start. A start that failed is no run.
+    pub previous_run: Option<ExitStatus>,
     /// Its labels of SELinux, where containers have some.
     pub selinux: Option<crate::selinux::SelinuxLabels>,
     /// What could not be had on this host and is done without.
@@ -243,4 +245,20 @@ pub enum EventKind {
         /// The exit code, where it is known.
         code: Option<i32>,
     },
+}
+
+impl ExitStatus {
+    /// Whether the program was never executed. An end that no shim recorded lacks the start time too, but has code 137.
+    #[must_use]
+    pub fn is_failed_start(&self) -> bool {
+        self.started_at.is_none() && (126..=128).contains(&self.code)
+    }
+}
+
+impl Container {
+    /// Whether all its starts have failed. Docker shows such a container as created.
+    #[must_use]
+    pub fn has_only_failed_starts(&self) -> bool {
+        self.previous_run.is_none() && matches!(&self.state, ContainerState::Exited(exit) if exit.is_failed_start())
+    }
 }

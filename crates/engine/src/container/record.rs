@@ -56,6 +56,9 @@ pub(crate) struct Record {
     /// Its labels of SELinux; `None`: nothing was labelled on this host when it was made or last started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selinux: Option<SelinuxLabels>,
+    /// The end of the last run before the newest start. A start that failed is no run.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub previous_run: Option<ExitStatus>,
     pub state: RecordedState,
 }
 

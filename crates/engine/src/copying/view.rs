@@ -82,6 +82,8 @@ pub(crate) struct ViewPlan {
     pub base: Base,
     /// Outer ones first.
     pub mounts: Vec<ViewMount>,
+    /// Made if it is missing: clients copy into it before the first start.
+    pub working_dir: Option<String>,
     /// A directory to mount it on; only the thread sees that.
     pub mountpoint: PathBuf,
 }
@@ -141,6 +143,10 @@ impl View {
             (None, Base::Written | Base::Running { .. }) => mount_overlay(&plan.overlay, &view.mountpoint),
         };
         let root = root.map_err(failed("mount the root file system"))?;
+        if let Some(path) = &plan.working_dir {
+            root_path::open_or_make(root.as_fd(), path, Make::Directory, Links::Follow)
+                .map_err(failed("make the working directory"))?;
+        }
         for (mount, source) in view.mounts.iter().zip(sources) {
             attach(&view.id, root.as_fd(), mount, &source, is_running)?;
         }

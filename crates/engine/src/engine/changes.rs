@@ -7,7 +7,7 @@ use super::{Data, Engine, Slot, locked};
 use crate::cgroup;
 use crate::container::{
     ChangeError, ContainerId, ContainerState, EventKind, ExitStatus, NetworkMode, PauseError, Record, RecordedState,
-    RenameError, Resources, RestartError, RestartPolicy, SpecError, pause_after,
+    RenameError, Resources, RestartError, RestartPolicy, SpecError, StopError, pause_after,
 };
 use stack_faults::crash_point;
 
@@ -209,6 +209,8 @@ impl Engine {
         signal: Option<i32>,
         grace: Option<Duration>,
     ) -> Result<(), RestartError> {
+        let slot = self.slot(id).ok_or_else(|| StopError::Missing { id: id.clone() })?;
+        let _restarting = slot.restarts.read().await;
         self.stop_with(id, signal, grace).await?;
         self.start(id).await?;
         self.tell(id, EventKind::Restarted);

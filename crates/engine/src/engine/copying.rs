@@ -231,6 +231,7 @@ impl Engine {
                 tokio::task::spawn_blocking(find).await.map_err(|error| failed(std::io::Error::other(error)))??;
             crash_point!("copy.volumes");
             let plan = ViewPlan {
+                working_dir: record.config.working_dir.clone().filter(|_| record.starts == 0),
                 id: id.clone(),
                 overlay: record.overlay.clone(),
                 base,
@@ -287,7 +288,13 @@ impl Engine {
             });
         }
         for mount in &config.mounts {
-            let ContainerMountSource::Bind { path, non_recursive, mapped, .. } = &mount.source else { continue };
+            let ContainerMountSource::Bind { path, non_recursive, mapped, create_host_path, .. } = &mount.source else {
+                continue;
+            };
+            if *create_host_path && !path.exists() {
+                let failed = |source| CopyError::View { action: "make the source of a mount", id: id.clone(), source };
+                std::fs::create_dir_all(path).map_err(failed)?;
+            }
             all.push(ViewMount {
                 target: mount.target.clone(),
                 source: ViewSource::Path(path.clone()),

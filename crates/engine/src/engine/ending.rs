@@ -42,6 +42,14 @@ impl Engine {
         Ok(())
     }
 
+    async fn send_and_tell(&self, slot: &Slot, signal: i32) -> Result<(), KillError> {
+        // As in `kill`, the turn keeps the event of the end behind this one. A stop must not wait for it.
+        let _turn = slot.turn.try_lock();
+        self.send(slot, signal).await?;
+        self.tell(&slot.record().id, EventKind::Killed { signal });
+        Ok(())
+    }
+
     async fn send(&self, slot: &Slot, signal: i32) -> Result<(), KillError> {
         let id = &slot.record().id.clone();
         let not_running = || KillError::NotRunning { id: id.clone() };
@@ -93,7 +101,12 @@ impl Engine {
         Ok(())
     }
 
-    async fn stop_now(&self, slot: &Slot, signal: Option<i32>, grace: Option<Duration>) -> Result<(), StopError> {
+    pub(super) async fn stop_now(
+        &self,
+        slot: &Slot,
+        signal: Option<i32>,
+        grace: Option<Duration>,
+    ) -> Result<(), StopError> {
         // A start that is under way is let through first.
         let turn = slot.turn.lock().await;
         self.mark_stopped(slot).await;
@@ -119,15 +132,18 @@ impl Engine {
             None => crate::container::stop_signal(&record.config, &record.image)
                 .map_err(|source| StopError::Signal { id: id.clone(), source })?,
         };
-        let grace = grace.or(record.config.stop_grace).unwrap_or(GRACE);
+        let grace =
+            if signal == libc::SIGKILL { Duration::ZERO } else { grace.or(record.config.stop_grace).unwrap_or(GRACE) };
         self.thaw(slot);
-        match self.send(slot, signal).await {
+        match self.send_and_tell(slot, signal).await {
             Ok(()) if ended_within(slot, grace).await => return Ok(()),
             Ok(()) => {}
             Err(error) => tracing::debug!(container = %id, %error, "the stop signal could not be sent"),
         }
         crash_point!("stop.asked");
-        if let Err(error) = self.send(slot, libc::SIGKILL).await {
+        if signal != libc::SIGKILL
+            && let Err(error) = self.send_and_tell(slot, libc::SIGKILL).await
+        {
             tracing::debug!(container = %id, %error, "could not kill by the shim");
         }
         crash_point!("stop.killed");

@@ -114,8 +114,9 @@ impl Engine {
         if !record.config.auto_remove {
             return;
         }
-        let (engine, id) = (self.clone(), record.id.clone());
+        let (engine, id, restarts) = (self.clone(), record.id.clone(), Arc::clone(&slot.restarts));
         tokio::spawn(async move {
+            let _no_restart = restarts.write().await;
             let options = RemoveOptions { force: false, volumes: true };
             match engine.remove(&id, options).await {
                 // Somebody else was quicker, or has started it again.

@@ -80,6 +80,8 @@ pub(super) fn apply(
     let driver = host.volume_driver.as_deref().unwrap_or_default();
     let has_volumes = all.iter().any(|mount| matches!(mount.source, ContainerMountSource::Volume { .. }));
     without(has_volumes && !["", "local"].contains(&driver), &format!("HostConfig.VolumeDriver `{driver}`"))?;
+    creation.config.tmpfs_inherits_mode =
+        all.iter().any(|mount| matches!(mount.source, ContainerMountSource::Tmpfs { .. }));
     creation.config.mounts = all;
     Ok(())
 }

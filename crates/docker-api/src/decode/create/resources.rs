@@ -355,8 +355,7 @@ fn memory(host: &HostConfig) -> Result<Resources, CreationError> {
     Ok(Resources {
         memory_bytes: memory,
         memory_reservation_bytes: reservation,
-        // Without a limit of memory there is none of both either.
-        memory_and_swap_bytes: both.filter(|_| memory.is_some()),
+        memory_and_swap_bytes: both,
         swappiness,
         ..Resources::default()
     })

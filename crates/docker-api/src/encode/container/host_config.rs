@@ -154,7 +154,12 @@ fn found_host_config(subject: &Subject) -> HostConfig {
         cpuset_mems: Some(resources.cpuset_mems.clone().unwrap_or_default()),
         memory: Some(resources.memory_bytes.map_or(0, signed)),
         memory_reservation: Some(resources.memory_reservation_bytes.map_or(0, signed)),
-        memory_swap: Some(resources.memory_and_swap_bytes.map_or(0, swap)),
+        memory_swap: Some(
+            resources
+                .memory_and_swap_bytes
+                .or(resources.memory_bytes.map(|bytes| bytes.saturating_mul(2)))
+                .map_or(0, swap),
+        ),
         pids_limit: resources.pids.map(signed),
         binds: Some(binds(config)).filter(|binds| !binds.is_empty()),
         uts_mode: Some(mode(&config.uts_mode, "")),
