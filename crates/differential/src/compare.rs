@@ -70,7 +70,8 @@ pub struct Difference {
     pub key: String,
     pub ours: String,
     pub docker: String,
-    notes: [String; 2],
+    /// Ours, then that of Docker.
+    pub notes: [String; 2],
 }
 
 impl Difference {

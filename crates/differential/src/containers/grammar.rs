@@ -4,7 +4,7 @@ use super::{Action, Command, Program, Sequence};
 use crate::random::Random;
 
 /// Few, so that mounts meet each other, links, and the generated files.
-const TARGETS: &str = "«/data¦/data¦/mnt¦/mnt/sub¦/new/deep¦/run¦/var/run¦/tmp¦/srv¦/etc»";
+const TARGETS: &str = "«/data¦/data¦/mnt¦/mnt/sub¦/new/deep¦@RUN@¦/tmp¦/srv¦/etc»";
 
 const USER: &str = r#"User="«app¦1000¦1234¦app:staff¦5:6¦root¦0:50¦nobody¦«missing¦app:missing¦:50¦app:»»""#;
 const ENV: &str = r#"Env=["«A=1¦A=¦A=b=c d¦BASE¦BASE=own¦HOME=¦HOME=/h¦PATH=/bin¦HOSTNAME=h¦TERM=vt100»"]"#;
@@ -59,7 +59,7 @@ const MOUNTS: &[&str] = &[
     r#"Volumes={"@TARGET@":{}}"#,
     r#"HostConfig.Binds=["@CASE@-volume:@TARGET@«¦:ro¦:nocopy»"]"#,
     r#"HostConfig.Binds=["@HOST@/«directory¦missing»:@TARGET@«¦/¦:ro»"]"#,
-    r#"HostConfig.Binds=["@HOST@/file:«/run/file¦/data/seed¦/mnt/file¦/etc/hosts¦/var/run/file»«¦:ro»"]"#,
+    r#"HostConfig.Binds=["@HOST@/file:«@RUN@/file¦/data/seed¦/mnt/file¦/etc/hosts»«¦:ro»"]"#,
     r#"HostConfig.Tmpfs={"@TARGET@":"«¦¦size=1m¦exec¦ro¦uid=1000,gid=50¦mode=700»"}"#,
     r#"HostConfig.Mounts=[{"Type":"tmpfs","Target":"@TARGET@"«¦,"TmpfsOptions":{"SizeBytes":1048576}»}]"#,
     r#"HostConfig.Mounts=[{"Type":"volume","Target":"@TARGET@"«¦,"Source":"@CASE@-other"«¦,"ReadOnly":true»¦,"VolumeOptions":{"NoCopy":true}»}]"#,
@@ -106,8 +106,10 @@ const REQUESTS: &[(&str, &str)] = &[
 pub fn sequence(random: &mut Random) -> Sequence {
     let containers: &[char] = if random.percent(15) { &['a', 'b'] } else { &['a'] };
     let mut commands = Vec::new();
+    // One name for a sequence: Docker mounts /var/run and /run/file in random order.
+    let run = random.pick(&["/run", "/run", "/var/run"]);
     for &container in containers {
-        commands.push(create(random, container));
+        commands.push(create(random, container, run));
         if random.percent(88) {
             commands.push(Command { container, action: request(random, REQUESTS[0]), options: Vec::new() });
         }
@@ -119,7 +121,7 @@ pub fn sequence(random: &mut Random) -> Sequence {
     Sequence { commands }
 }
 
-fn create(random: &mut Random, container: char) -> Command {
+fn create(random: &mut Random, container: char, run: &str) -> Command {
     let program = match random.below(20) {
         0..13 => Program::Server,
         13..16 => Program::IgnoresSignals,
@@ -136,8 +138,13 @@ fn create(random: &mut Random, container: char) -> Command {
             0..7 => random.text(CONFIG),
             7..13 => format!("HostConfig.{}", random.text(HOST_CONFIG)),
             13..15 => format!("HostConfig.{}", random.text(RESOURCES)),
-            _ => random.text(MOUNTS).replace("@TARGET@", &random.text(&[TARGETS])),
+            _ => random.text(MOUNTS).replace("@TARGET@", &random.text(&[TARGETS])).replace("@RUN@", run),
         });
+    }
+    // Docker fills a volume with two targets from a random one.
+    for volume in ["@CASE@-volume", "@CASE@-other"] {
+        let mut seen = false;
+        options.retain(|option| !option.contains(volume) || !std::mem::replace(&mut seen, true));
     }
     if container == 'b' {
         options.push(random.text(FOR_SECOND));
