@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use stack_shim::protocol::{Request, Response};
 
-use super::{Engine, Slot};
+use super::{Engine, Slot, locked};
 use crate::cgroup;
-use crate::container::{ContainerId, ContainerState, EventKind, KillError, Shim, StopError};
+use crate::container::{ContainerId, ContainerState, EventKind, KillError, RestartPolicy, Shim, StopError};
 use stack_faults::crash_point;
 
 /// The timeout for the end of a killed container.
@@ -22,12 +22,13 @@ impl Engine {
     /// When it does not run, or there is no such signal.
     pub async fn kill(&self, id: &ContainerId, signal: i32) -> Result<(), KillError> {
         let slot = self.slot(id).ok_or_else(|| KillError::Missing { id: id.clone() })?;
-        if !matches!(slot.current(), ContainerState::Running { .. }) {
-            return Err(KillError::NotRunning { id: id.clone() });
-        }
         // The end that the signal brings waits for the turn, so its event follows that of the signal.
         let _turn = slot.turn.lock().await;
-        self.send(&slot, signal).await?;
+        let delivered = match self.send(&slot, signal).await {
+            // There is no process between two runs, but the kill ends the restarts.
+            Err(KillError::NotRunning { .. }) if may_restart(&slot) => false,
+            sent => sent.map(|()| true)?,
+        };
         crash_point!("kill.signalled");
         let record = slot.record();
         let stops = crate::container::stop_signal(&record.config, &record.image).is_ok_and(|stops| stops == signal);
@@ -35,7 +36,17 @@ impl Engine {
             self.mark_stopped(&slot).await;
         }
         crash_point!("kill.marked");
-        self.tell(id, EventKind::Killed { signal });
+        if delivered {
+            self.tell(id, EventKind::Killed { signal });
+        }
+        Ok(())
+    }
+
+    async fn send_and_tell(&self, slot: &Slot, signal: i32) -> Result<(), KillError> {
+        // As in `kill`, the turn keeps the event of the end behind this one. A stop must not wait for it.
+        let _turn = slot.turn.try_lock();
+        self.send(slot, signal).await?;
+        self.tell(&slot.record().id, EventKind::Killed { signal });
         Ok(())
     }
 
@@ -90,10 +101,16 @@ impl Engine {
         Ok(())
     }
 
-    async fn stop_now(&self, slot: &Slot, signal: Option<i32>, grace: Option<Duration>) -> Result<(), StopError> {
+    pub(super) async fn stop_now(
+        &self,
+        slot: &Slot,
+        signal: Option<i32>,
+        grace: Option<Duration>,
+    ) -> Result<(), StopError> {
         // A start that is under way is let through first.
-        drop(slot.turn.lock().await);
+        let turn = slot.turn.lock().await;
         self.mark_stopped(slot).await;
+        drop(turn);
         crash_point!("stop.marked");
         self.end_now(slot, signal, grace).await
     }
@@ -115,15 +132,18 @@ impl Engine {
             None => crate::container::stop_signal(&record.config, &record.image)
                 .map_err(|source| StopError::Signal { id: id.clone(), source })?,
         };
-        let grace = grace.or(record.config.stop_grace).unwrap_or(GRACE);
+        let grace =
+            if signal == libc::SIGKILL { Duration::ZERO } else { grace.or(record.config.stop_grace).unwrap_or(GRACE) };
         self.thaw(slot);
-        match self.send(slot, signal).await {
+        match self.send_and_tell(slot, signal).await {
             Ok(()) if ended_within(slot, grace).await => return Ok(()),
             Ok(()) => {}
             Err(error) => tracing::debug!(container = %id, %error, "the stop signal could not be sent"),
         }
         crash_point!("stop.asked");
-        if let Err(error) = self.send(slot, libc::SIGKILL).await {
+        if signal != libc::SIGKILL
+            && let Err(error) = self.send_and_tell(slot, libc::SIGKILL).await
+        {
             tracing::debug!(container = %id, %error, "could not kill by the shim");
         }
         crash_point!("stop.killed");
@@ -138,6 +158,12 @@ impl Engine {
         }
         Err(StopError::Hangs { id: id.clone(), seconds: KILLED.as_secs() })
     }
+}
+
+/// A restart is planned, or the program has just exited and the restart policy was not applied yet.
+fn may_restart(slot: &Slot) -> bool {
+    let has_policy = slot.record().config.restart != RestartPolicy::No;
+    (has_policy && matches!(slot.current(), ContainerState::Running { .. })) || locked(&slot.data).pending.is_some()
 }
 
 pub(super) async fn ended_within(slot: &Slot, span: Duration) -> bool {

@@ -26,4 +26,5 @@ mod properties;
 mod relative;
 mod services;
 mod successors;
+mod swarm_options;
 mod volumes;
