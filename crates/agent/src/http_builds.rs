@@ -1,6 +1,6 @@
 //! Image builds on this host, for controllers. The client sends the files that this host lacks, and then asks for the build.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
@@ -12,16 +12,17 @@ use axum::extract::State;
 use axum::http::{HeaderValue, header};
 use axum::response::Response;
 use stack_api::builds::{
-    BuildCacheView, BuildContext, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, PruneBuildsRequest,
+    BuildCacheView, BuildContext, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, KnownBuild,
+    PruneBuildsRequest,
 };
 use stack_api::error::full_text;
 use stack_api::views::{ImageView, PrunedView};
 use stack_api::{ErrorBody, ErrorCode, JSON_LINES};
 use stack_build::{
-    AskedTarget, BuildError, Builder, Built, CacheOption, CacheOptions, Cached, Event, Listing, ReceiveError, Received,
-    ReceivedBuild, StepEvent, Texts,
+    AskedTarget, BuildError, Builder, Built, CacheFilter, CacheOption, CacheOptions, Cached, Event, Listing,
+    ReceiveError, Received, ReceivedBuild, StepEvent, Texts,
 };
-use stack_dockerfile::{NamedContext, Network, NoCache, Options, parse_platform};
+use stack_dockerfile::{NamedContext, Network, NoCache, Options, Step, base_tags, parse_platform};
 use stack_engine::Engine;
 use stack_engine::image::{Bundled, Image, Platform, PullProgress, Reach, Reference};
 use stack_model::Digest;
@@ -109,7 +110,7 @@ pub(crate) async fn prune(
     State(builds): State<Builds>,
     Json(request): Json<PruneBuildsRequest>,
 ) -> Result<Json<PrunedView>, Refusal> {
-    let pruned = builds.builder.prune(request.keep_bytes, request.before).await;
+    let pruned = builds.builder.prune(request.keep_bytes, request.before, CacheFilter::default()).await;
     let pruned = pruned.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?;
     Ok(Json(PrunedView { removed: pruned.names, freed_bytes: pruned.bytes }))
 }
@@ -167,6 +168,7 @@ pub(crate) async fn build(
         };
         options.contexts.insert(name, named);
     }
+    let bases = base_tags(&request.dockerfile.content.0, &options);
     let (lines, mut receiver) = mpsc::channel(LINES);
     let agents = ClientAgents {
         names: request.ssh,
@@ -197,6 +199,7 @@ pub(crate) async fn build(
         resources: stack_engine::container::Resources::default(),
         caches: caches.caches(),
         privileged: false,
+        network: None,
     };
     tokio::spawn(async move {
         let (events, mut heard) = mpsc::channel(LINES);
@@ -219,6 +222,7 @@ pub(crate) async fn build(
         let last = match outcome {
             Ok(built) => {
                 write_caches(&builds.builder, &built, &*client, &caches, &lines).await;
+                let KnownBuild(identity) = known_build(builds.builder.engine(), &built, &identity, bases);
                 match index_names.is_empty() {
                     true => declared(&builds.loaded, &built.image, &identity).await,
                     false => declared_index(&builds, &built, &index_names, &identity).await,
@@ -232,6 +236,25 @@ pub(crate) async fn build(
     });
     let lines = futures::stream::poll_fn(move |context| receiver.poll_recv(context));
     Ok(answer(Body::from_stream(lines)))
+}
+
+/// What lets a client skip the same build next time.
+fn known_build(engine: &Engine, built: &Built, identity: &Digest, bases: BTreeSet<String>) -> KnownBuild {
+    let (images, nodes) = (engine.images(), &built.graph.nodes);
+    if nodes.iter().any(|node| node.step.is_unpinned_download()) {
+        return KnownBuild::unrepeatable();
+    }
+    let manifest = |name: String| {
+        // A pull may have moved the tag during the build.
+        let used = nodes.iter().find_map(|node| {
+            let Step::Image(source) = &node.step else { return None };
+            let is_it = source.reference == name && source.platform.architecture == images.platform().architecture;
+            source.digest.clone().filter(|_| is_it)
+        });
+        let digest = used.or_else(|| Some(images.get(&name).ok()?.digest))?;
+        Some((name, digest))
+    };
+    KnownBuild::new(identity, &bases.into_iter().filter_map(manifest).collect())
 }
 
 /// Pure. The caches of other hosts. The client's directories are not there for a host of the cluster.
@@ -254,8 +277,7 @@ async fn write_caches(
     caches: &CacheOptions,
     lines: &mpsc::Sender<io::Result<Bytes>>,
 ) {
-    let unused = caches.unused.iter().map(|option| format!("`{option}` has no effect: use `type=registry`"));
-    let mut told: Vec<String> = unused.collect();
+    let mut told = caches.unused.clone();
     for AskedTarget { target, .. } in &caches.to {
         if let Err(error) = builder.write_cache(built, client, target).await {
             told.push(full_text(&error));
@@ -356,6 +378,7 @@ fn line(event: Event) -> Option<BuildLine> {
             return Some(BuildLine::Pull { reference });
         }
         Event::Pull { .. } | Event::Pulled { .. } | Event::Cache { .. } => return None,
+        Event::Unused { text } => return Some(BuildLine::Warning { text }),
         Event::Warnings { file, text, warnings } => {
             let text = stack_dockerfile::decode(&text);
             let all = warnings.iter().map(|warning| warning.render(&file, &text)).collect::<Vec<_>>();
@@ -367,7 +390,9 @@ fn line(event: Event) -> Option<BuildLine> {
         StepEvent::Started { description, .. } => BuildLine::Step { number, total, description },
         StepEvent::Cached => BuildLine::Cached { number },
         StepEvent::Running { .. } => BuildLine::Running { number },
-        StepEvent::Output { bytes } => BuildLine::Output { number, text: String::from_utf8_lossy(&bytes).into_owned() },
+        StepEvent::Output { bytes, .. } => {
+            BuildLine::Output { number, text: String::from_utf8_lossy(&bytes).into_owned() }
+        }
         StepEvent::Done { .. } => BuildLine::Done { number },
         StepEvent::Failed { lines: (line, _), .. } => BuildLine::Failed { number, line },
     })

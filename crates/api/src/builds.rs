@@ -10,6 +10,13 @@ use utoipa::ToSchema;
 use crate::ErrorBody;
 use crate::views::ImageView;
 
+/// The first protocol whose hosts read hard links in the list of a build context.
+pub const LISTS_HARD_LINKS: u32 = 8;
+/// Part of each identity. Raise it with the version of the builder's cache keys, so that no older image counts as built.
+const IDENTITY_VERSION: u32 = 2;
+/// The hexadecimal digits of each half of a [`KnownBuild`].
+const HALF: usize = 32;
+
 /// `POST /v1/nodes/{node}/build`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -81,7 +88,7 @@ pub struct BuildImageRequest {
 }
 
 impl BuildImageRequest {
-    /// The digest of all that decides about the image. As for steps in the cache, secrets do not count.
+    /// The digest of all in the request that decides about the image. As for steps in the cache, secrets do not count.
     #[must_use]
     pub fn identity(&self) -> Digest {
         let decisive = Self {
@@ -97,7 +104,35 @@ impl BuildImageRequest {
             ..self.clone()
         };
         // Texts, numbers and maps of texts always have a JSON form.
-        Digest::of(&serde_json::to_vec(&decisive).unwrap_or_default())
+        Digest::of(&serde_json::to_vec(&(IDENTITY_VERSION, decisive)).unwrap_or_default())
+    }
+}
+
+/// What the cluster stores about the build of a tag. The first half of the digest is of the request, the second of the base images
+/// that the host had by their tags. So a client can compare the request alone if the next host has none of these images.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct KnownBuild(pub Digest);
+
+impl KnownBuild {
+    /// `identity`: that of the request. `bases`: the manifests of base images, by their full names.
+    #[must_use]
+    pub fn new(identity: &Digest, bases: &BTreeMap<String, Digest>) -> Self {
+        // A map of texts always has a JSON form.
+        let bases = Digest::of(&serde_json::to_vec(bases).unwrap_or_default());
+        let digits: String = identity.hex().chars().take(HALF).chain(bases.hex().chars().take(HALF)).collect();
+        Digest::from_hex(&digits).map_or_else(|_| Self::unrepeatable(), Self)
+    }
+
+    /// A build with files from a URL or a branch. Only the next build can tell whether they changed, so no request matches it.
+    #[must_use]
+    pub fn unrepeatable() -> Self {
+        Self(Digest::of(b"unrepeatable"))
+    }
+
+    /// Whether a request with this identity made it.
+    #[must_use]
+    pub fn is_of(&self, identity: &Digest) -> bool {
+        self.0.hex().get(..HALF) == identity.hex().get(..HALF)
     }
 }
 
@@ -149,7 +184,7 @@ pub struct KeptImageView {
     /// The digest of its manifest or index.
     #[schema(value_type = String)]
     pub digest: Digest,
-    /// The identity of the build that made it.
+    /// The build that made it, as `KnownBuild` encodes it.
     #[schema(value_type = Option<String>)]
     pub build: Option<Digest>,
     /// Whether a host that is up has it.
@@ -285,4 +320,22 @@ pub enum BuildLine {
     Image(ImageView),
     /// There is no image.
     Error(ErrorBody),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_known_build_has_its_request_and_its_bases() {
+        let text =
+            serde_json::json!({"names": [], "dockerfile": {"name": "D", "content": ""}, "context": Digest::of(b"")});
+        let request: BuildImageRequest = serde_json::from_value(text).unwrap();
+        let identity = request.identity();
+        let with = |base: &[u8]| KnownBuild::new(&identity, &[("base".to_owned(), Digest::of(base))].into());
+        assert!(with(b"1").is_of(&identity) && with(b"1") != with(b"2"));
+        assert!(!KnownBuild::unrepeatable().is_of(&identity));
+        let first_version = KnownBuild(Digest::of(&serde_json::to_vec(&request).unwrap()));
+        assert!(!first_version.is_of(&identity));
+    }
 }

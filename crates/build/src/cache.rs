@@ -1,4 +1,5 @@
-//! Results of earlier builds: pins `build/KEY/TIME` of the image store. The key is a digest of what a step does and of what it reads.
+//! Results of earlier builds: pins `build/KEY/TIME/ID` of the image store. The key is a digest of what a step does and of what it
+//! reads. The id stands for the result in the keys of later steps.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -6,9 +7,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use stack_images::{ImageStore, Pin, Step};
+use stack_images::{CommitError, Image, ImageStore, Pin, Step};
 use stack_oci::Digest;
 
+use crate::cache_filter::CacheFilter;
 use crate::cache_mounts::{self, Used};
 use crate::error::BuildError;
 
@@ -33,6 +35,8 @@ struct Shared {
     used: Mutex<HashMap<String, usize>>,
     /// Whether new results will be written to the disk.
     settles: AtomicBool,
+    /// The generations of cache mounts that `--no-cache` has reset, by id.
+    generations: Mutex<HashMap<String, u64>>,
     /// Keys that are being built.
     keys: Mutex<HashMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
 }
@@ -50,6 +54,23 @@ pub struct Cached {
     pub used_at: u64,
     /// Whether a running build uses it.
     pub in_use: bool,
+}
+
+impl Cached {
+    /// Its type, as BuildKit names it.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        if self.name.starts_with(cache_mounts::PREFIX) { "exec.cachemount" } else { "regular" }
+    }
+}
+
+/// A result on this host.
+pub struct Stored {
+    pub hold: Hold,
+    /// The manifest of its image.
+    pub image: Digest,
+    /// Stands for it in the keys of later steps.
+    pub id: Digest,
 }
 
 /// What a prune removed.
@@ -94,11 +115,28 @@ impl Cache {
         Self { images, mounts, shared: Arc::default() }
     }
 
-    /// Keeps the directory of a cache mount.
-    pub fn mount(&self, id: &str) -> Used {
-        let key = cache_mounts::key(id);
-        let hold = self.hold(&mut locked(&self.shared.used), format!("{}{key}", cache_mounts::PREFIX));
+    fn generation(&self, id: &str) -> u64 {
+        let on_disk = cache_mounts::generations(&self.mounts, id).into_iter().map(|(generation, _)| generation);
+        on_disk.chain(locked(&self.shared.generations).get(id).copied()).max().unwrap_or_default()
+    }
+
+    /// Keeps the directory of a cache mount. `initial`: the digest of its first owner, mode and files.
+    pub fn mount(&self, id: &str, initial: &Digest) -> Used {
+        let mut used = locked(&self.shared.used);
+        let key = cache_mounts::key(id, self.generation(id), initial);
+        let hold = self.hold(&mut used, format!("{}{key}", cache_mounts::PREFIX));
         Used { path: self.mounts.join(key), id: id.to_owned(), _hold: hold }
+    }
+
+    /// Gives later steps new directories for a cache mount. Running steps keep theirs. Blocking.
+    pub fn reset_mount(&self, id: &str) -> std::io::Result<()> {
+        let used = locked(&self.shared.used);
+        let next = self.generation(id) + 1;
+        locked(&self.shared.generations).insert(id.to_owned(), next);
+        let mut unused = cache_mounts::generations(&self.mounts, id);
+        unused.retain(|(_, key)| !used.contains_key(&format!("{}{key}", cache_mounts::PREFIX)));
+        drop(used);
+        unused.iter().try_for_each(|(_, key)| cache_mounts::remove(&self.mounts, key))
     }
 
     /// Waits until no other build makes the step with this key.
@@ -119,29 +157,45 @@ impl Cache {
     }
 
     /// A name for a new result. It is held.
-    pub fn name(&self, key: &Digest) -> Hold {
+    pub fn name(&self, key: &Digest, id: &Digest) -> Hold {
         // The newest result of a key has the last name.
-        let name = format!("{PREFIX}{}/{:020}", key.hex(), since_epoch().as_nanos());
+        let name = format!("{PREFIX}{}/{:020}/{}", key.hex(), since_epoch().as_nanos(), id.hex());
         self.hold(&mut locked(&self.shared.used), name)
     }
 
-    /// The newest result for a key: its pin, and the manifest of its image.
-    pub async fn find(&self, key: &Digest) -> Result<Option<(Hold, Digest)>, BuildError> {
+    /// The newest result for a key.
+    pub async fn find(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
         let (cache, key) = (self.clone(), key.clone());
         tokio::task::spawn_blocking(move || cache.look(&key)).await.map_err(|_| BuildError::Interrupted)?
     }
 
-    fn look(&self, key: &Digest) -> Result<Option<(Hold, Digest)>, BuildError> {
+    fn look(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
         let mut used = locked(&self.shared.used);
         let Some((name, Pin { step: Some(step), at, .. })) =
             self.images.last_step(&format!("{PREFIX}{}/", key.hex()))?
         else {
             return Ok(None);
         };
+        let Some(id) = name.rsplit('/').next().and_then(|id| Digest::from_hex(id).ok()) else { return Ok(None) };
         if at + TOUCH < since_epoch().as_secs() {
             self.images.touch_step(&name)?;
         }
-        Ok(Some((self.hold(&mut used, name), step.image.manifest)))
+        Ok(Some(Stored { hold: self.hold(&mut used, name), image: step.image.manifest, id }))
+    }
+
+    /// The result for a key that decides about it completely. `make` gets the pin of a new one, and may block.
+    pub async fn find_or_make(
+        &self,
+        key: &Digest,
+        make: impl FnOnce(&ImageStore, &str) -> Result<Image, CommitError> + Send + 'static,
+    ) -> Result<Stored, BuildError> {
+        let _turn = self.turn(key).await;
+        if let Some(found) = self.find(key).await? {
+            return Ok(found);
+        }
+        let (images, hold, id) = (self.images.clone(), self.name(key, key), key.clone());
+        let work = move || Ok(Stored { image: make(&images, &hold.pin)?.digest, hold, id });
+        tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
     }
 
     /// Writes new results to the disk soon. The steps of a build do not wait for it.
@@ -181,7 +235,7 @@ impl Cache {
         Ok(all)
     }
 
-    pub async fn prune(&self, keep: u64, before: Option<u64>) -> Result<Pruned, BuildError> {
+    pub async fn prune(&self, keep: u64, before: Option<u64>, filter: CacheFilter) -> Result<Pruned, BuildError> {
         let cache = self.clone();
         let remove = move || {
             let used = locked(&cache.shared.used);
@@ -191,7 +245,11 @@ impl Cache {
             for step in all {
                 // Steps without a layer take no space, so only a complete prune removes them.
                 let is_wanted = if keep == 0 { true } else { left > keep };
-                if is_wanted && !step.in_use && before.is_none_or(|before| step.used_at < before) {
+                if is_wanted
+                    && filter.matches(&step)
+                    && !step.in_use
+                    && before.is_none_or(|before| step.used_at < before)
+                {
                     left -= step.bytes;
                     pruned.bytes += step.bytes;
                     pruned.names.push(step.name);

@@ -47,9 +47,19 @@ impl Drop for Used {
     }
 }
 
-/// The key of a directory.
-pub fn key(id: &str) -> String {
-    Digest::of(id.as_bytes()).hex().to_owned()
+/// The key of a directory: `ID-GENERATION-INITIAL`.
+pub fn key(id: &str, generation: u64, initial: &Digest) -> String {
+    format!("{}-{generation}-{}", Digest::of(id.as_bytes()).hex(), initial.hex())
+}
+
+/// The generations and keys of all directories of an id.
+pub fn generations(parent: &Path, id: &str) -> Vec<(u64, String)> {
+    let start = format!("{}-", Digest::of(id.as_bytes()).hex());
+    let row = |entry: fs::DirEntry| {
+        let key = entry.file_name().into_string().ok().filter(|key| !key.contains('.'))?;
+        Some((key.strip_prefix(&start)?.split_once('-')?.0.parse().ok()?, key))
+    };
+    fs::read_dir(parent).into_iter().flatten().flatten().filter_map(row).collect()
 }
 
 fn seconds(time: io::Result<SystemTime>) -> u64 {
@@ -106,7 +116,7 @@ mod tests {
     #[test]
     fn directories_have_notes_and_can_be_removed() {
         let parent = tempfile::tempdir().unwrap();
-        let path = parent.path().join(key("go"));
+        let path = parent.path().join(key("go", 3, &Digest::of(b"")));
         fs::create_dir_all(path.join("deep")).unwrap();
         fs::write(path.join("deep/file"), vec![1; 100_000]).unwrap();
         assert_eq!(list(parent.path())[0].1.bytes, 0, "without a note");
@@ -114,6 +124,8 @@ mod tests {
         let all = list(parent.path());
         assert_eq!((all.len(), all[0].1.id.as_str()), (1, "go"));
         assert!(all[0].1.bytes >= 100_000);
+        assert_eq!(generations(parent.path(), "go"), [(3, all[0].0.clone())]);
+        assert_eq!(generations(parent.path(), "npm"), []);
         remove(parent.path(), &all[0].0).unwrap();
         assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
     }

@@ -43,7 +43,10 @@ impl Context {
     pub(crate) fn empty(parent: &Path) -> Result<Self, BuildError> {
         let make = || {
             fs::create_dir_all(parent)?;
-            TempDir::with_prefix_in("context-", parent)
+            let directory = TempDir::with_prefix_in("context-", parent)?;
+            // Steps of any user mount it, whatever the umask of the daemon is.
+            fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
+            Ok(directory)
         };
         let directory = make().map_err(BuildError::io("make a directory for the build context"))?;
         Ok(Self { directory, kept: None, digests: OnceLock::new() })

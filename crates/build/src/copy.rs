@@ -3,6 +3,7 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::AsFd as _;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use stack_dockerfile::{CopySource, CopyStep};
@@ -16,17 +17,17 @@ use stack_images::unpack::Extraction;
 use stack_oci::Digest;
 use tempfile::TempDir;
 
+use crate::Builder;
 use crate::destination::{self, Target};
-use crate::digests::Digests;
 use crate::error::BuildError;
 use crate::execute::{Job, Place};
 use crate::fresh::{self, Fresh, Made};
 use crate::limits::unpack_problem;
-use crate::sources::{self, Form, Shape};
-use crate::{Builder, StepEvent};
+use crate::sources::{self, Form, Match};
+use crate::step::Source;
 
 /// Work that may wait for a disk.
-async fn blocking<T: Send + 'static>(
+pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BuildError> + Send + 'static,
 ) -> Result<T, BuildError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
@@ -54,7 +55,7 @@ pub async fn read<T: Send + 'static>(
 }
 
 /// Does something with the files of a context, a stage or an image.
-async fn on_files<T: Send + 'static>(
+pub async fn on_files<T: Send + 'static>(
     job: &Job,
     place: &Place,
     work: impl FnOnce(Files<'_>) -> T + Send + 'static,
@@ -68,81 +69,77 @@ async fn on_files<T: Send + 'static>(
     }
 }
 
-/// Finds out what a source is.
-pub async fn examine(
-    job: &Job,
-    place: &Place,
-    step: &CopyStep,
-    source: &CopySource,
-    line: u32,
-) -> Result<Shape, BuildError> {
-    let (step, source, known) = (step.clone(), source.clone(), place.clone());
-    let examine = move |files: Files<'_>| {
-        let digests = match known {
-            Place::Context(context) => context.digests(),
-            Place::Image(_) => Digests::default(),
-        };
-        sources::examine(files, &step, &source, digests)
-    };
-    let shape = on_files(job, place, examine).await?;
-    shape.map_err(|problem| BuildError::Copy { line, problem })
-}
-
 /// Copies all sources, and keeps the result under a pin.
 pub async fn copy(
     job: &Job,
     step: &CopyStep,
     root: &Digest,
-    places: &[(Place, Shape)],
+    sources: &[&Source],
     (index, line): (usize, u32),
     (pin, description): (String, String),
 ) -> Result<Digest, BuildError> {
     let wrong = |problem| BuildError::Copy { line, problem };
-    let (known, shapes) = (step.clone(), places.iter().map(|(_, shape)| shape.clone()).collect::<Vec<_>>());
-    let find = move |files: Files<'_>| destination::find(files, &known, &shapes);
-    let mut target = read(&job.builder, root, find).await?;
+    let matches: Vec<Match> = sources.iter().flat_map(|source| source.shape.matches.clone()).collect();
+    let (known, count) = (step.clone(), matches.len());
+    let find = move |files: Files<'_>| destination::find(files, &known, &matches);
+    let mut target = read(&job.builder, root, find).await?.map_err(wrong)?;
     for name in &target.unknown {
-        let text = format!("warning: line {line}: {name} is unknown in the image, so `--chown` does not use it\n");
-        job.tell(index, StepEvent::Output { bytes: text.into_bytes() }).await;
+        job.warn(index, &format!("line {line}: {name} is unknown in the image, so `--chown` does not use it")).await;
     }
-    if let (Some(fresh), [source], [(place, _)]) = (target.fresh.take(), step.sources.as_slice(), places) {
+    if target.name.is_some() && count > 1 {
+        let path = &step.destination;
+        let text = format!("line {line}: {path} is only the last of {count} files; write `{path}/` for a directory");
+        job.warn(index, &text).await;
+    }
+    if let (Some(fresh), [Source { place, shape }]) = (target.fresh.take(), sources)
+        && let [one] = shape.matches.as_slice()
+    {
         let new = New { root: root.clone(), pin: pin.clone(), description: description.clone() };
         let to = (fresh, target.name.clone(), target.owner);
-        if let Some(image) = straight(job, (step, source, place), to, new).await?.map_err(wrong)? {
+        if let Some(image) = straight(job, (step, one, place), to, new).await?.map_err(wrong)? {
             return Ok(image);
         }
     }
     let (builder, image) = (job.builder.clone(), root.clone());
     let changed = Arc::new(blocking(move || mounted(&builder, &image, ImageFiles::change)).await?);
     let target = Arc::new(target);
-    for (source, (place, shape)) in step.sources.iter().zip(places).filter(|(_, (_, shape))| !shape.is_empty) {
-        add(job, (step, source, place, shape), &changed, &target).await?.map_err(wrong)?;
+    for (source, Source { place, shape }) in step.sources.iter().zip(sources) {
+        let are_plain = |one: &Match, next: &Match| one.form != Form::Archive && next.form != Form::Archive;
+        let batches: Vec<&[Match]> = match target.name {
+            Some(_) => shape.matches.rchunks(1).take(1).collect(),
+            None => shape.matches.chunk_by(are_plain).collect(),
+        };
+        for matches in batches {
+            add(job, (step, source, place, matches), &changed, &target).await?.map_err(wrong)?;
+        }
     }
     keep(job, changed, pin, description).await
 }
 
 /// Makes an image of changed files.
 async fn keep(job: &Job, changed: Arc<ImageFiles>, pin: String, description: String) -> Result<Digest, BuildError> {
-    let (images, latest) = (job.builder.engine.images().clone(), job.graph.source_date_epoch);
-    blocking(move || Ok(changed.make_step(&images, (&pin, &description), latest)?.digest)).await
+    let images = job.builder.engine.images().clone();
+    blocking(move || Ok(changed.make_step(&images, (&pin, &description))?.digest)).await
 }
 
-/// Adds a source to the files of an image.
+/// Adds matches of a source to the files of an image.
 async fn add(
     job: &Job,
-    (step, source, place, shape): (&CopyStep, &CopySource, &Place, &Shape),
+    (step, source, place, matches): (&CopyStep, &CopySource, &Place, &[Match]),
     changed: &Arc<ImageFiles>,
     target: &Arc<Target>,
 ) -> Result<Result<(), String>, BuildError> {
     let (reader, writer) = io::pipe().map_err(BuildError::io("make a pipe"))?;
-    let (step, source, name, unpacks) = (step.clone(), source.clone(), target.name.clone(), shape.unpacks);
+    let (step, source, name, matches) = (step.clone(), source.clone(), target.name.clone(), matches.to_vec());
+    let unpacks = matches.iter().any(|one| one.form == Form::Archive);
     let read = on_files(job, place, move |files| {
-        let form = match &name {
-            _ if unpacks => Form::Archive,
-            Some(name) => Form::File(name),
-            None => Form::Directory,
-        };
-        sources::write(io::BufWriter::with_capacity(64 << 10, writer), files, &step, &source, form).map(drop)
+        sources::write(
+            io::BufWriter::with_capacity(64 << 10, writer),
+            files,
+            (&step, &source),
+            &matches,
+            name.as_deref(),
+        )
     });
     let limits = job.builder.limits.unpacking(&job.builder.directory);
     let (changed, target) = (Arc::clone(changed), Arc::clone(target));
@@ -150,7 +147,7 @@ async fn add(
         let (files, Target { owner, directory, mode, .. }) = (changed.files(), &*target);
         let extract = || {
             // The modes of archives are their own.
-            let made = files.make_directory(directory, owner.unwrap_or_default(), if unpacks { 0o755 } else { *mode });
+            let made = files.make_directory(directory, *owner, if unpacks { 0o755 } else { *mode });
             made.map_err(|error| format!("cannot make the directory {directory}: {error}"))?;
             // Otherwise files of archives, stages and images keep their owners. Those of contexts belong to root.
             let mut reader = reader;
@@ -181,18 +178,18 @@ struct New {
 /// Writes the layer of a copy to a new place. None if it has names with a meaning in layers.
 async fn straight(
     job: &Job,
-    (step, source, place): (&CopyStep, &CopySource, &Place),
+    (step, one, place): (&CopyStep, &Match, &Place),
     (fresh, name, owner): (Fresh, Option<String>, Option<(u32, u32)>),
     New { root, pin, description }: New,
 ) -> Result<Result<Option<Digest>, String>, BuildError> {
-    let (step, source, latest) = (step.clone(), source.clone(), job.graph.source_date_epoch);
+    let (step, one) = (step.clone(), one.clone());
     let images = job.builder.engine.images().clone();
     let make = move |files: Files<'_>| {
         let mut problem = Ok(true);
         let mut layer = |packer: &mut Packer<&mut dyn Write>| {
-            fresh.begin(packer, latest).map_err(PackError::from)?;
+            fresh.begin(packer).map_err(PackError::from)?;
             let place = (fresh.path.as_str(), name.as_deref());
-            problem = sources::write_fresh(packer, files, &step, &source, place, (owner, latest));
+            problem = sources::write_fresh(packer, files, &step, &one, place, owner);
             // The layer of a failed copy is not kept.
             if matches!(problem, Ok(true)) { Ok(()) } else { Err(PackError::Write(io::ErrorKind::Other.into()).into()) }
         };
@@ -207,21 +204,21 @@ async fn straight(
     Ok(on_files(job, place, make).await??)
 }
 
-/// Copies a directory to one of its own, for a command that may change it.
-pub async fn duplicate(job: &Job, place: &Place, path: &str, line: u32) -> Result<TempDir, BuildError> {
+/// Copies a file or directory with its owner and mode, for a command that may change it. Answers the path of the copy, too.
+pub async fn duplicate(job: &Job, place: &Place, path: &str, line: u32) -> Result<(TempDir, PathBuf), BuildError> {
+    const NAME: &str = "source";
     let wrong = |problem| BuildError::Copy { line, problem };
     let make = || TempDir::with_prefix_in("copy-", job.builder.contexts());
     let directory = make().map_err(BuildError::io("make a directory for a mount"))?;
     let root = File::open(directory.path()).map_err(BuildError::io("open the directory of a mount"))?;
     let (reader, writer) = io::pipe().map_err(BuildError::io("make a pipe"))?;
-    let source = CopySource::Files { from: None, path: path.to_owned(), keep_parents: None, unpack: false };
     let path = path.to_owned();
     let limits = job.builder.limits.unpacking(&job.builder.directory);
     let read = on_files(job, place, move |files| {
-        if !files.is_directory(&path) {
-            return Err("a bind mount with `rw` needs a directory".to_owned());
-        }
-        sources::write(writer, files, &plain(), &source, Form::Directory).map(drop)
+        let found = files.open(&path).map_err(|error| format!("{path}: {error}"))?;
+        let mut packer = Packer::new(io::BufWriter::new(writer));
+        let packed = packer.tree(found.as_fd(), NAME.as_bytes()).and_then(|()| packer.finish());
+        packed.map(drop).map_err(|error| stack_faults::full_text(&error))
     });
     let write = tokio::task::spawn_blocking(move || {
         let mut reader = reader;
@@ -232,21 +229,8 @@ pub async fn duplicate(job: &Job, place: &Place, path: &str, line: u32) -> Resul
     let (read, written) = tokio::join!(read, write);
     read?.map_err(wrong)?;
     written.map_err(|_| BuildError::Interrupted)?.map_err(wrong)?;
-    std::fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))
-        .map_err(BuildError::io("set the mode of a mount"))?;
-    Ok(directory)
-}
-
-/// A copy that changes nothing about the files.
-pub fn plain() -> CopyStep {
-    CopyStep {
-        root: None,
-        sources: Vec::new(),
-        destination: "/".to_owned(),
-        owner: None,
-        mode: None,
-        exclude: Vec::new(),
-    }
+    let path = directory.path().join(NAME);
+    Ok((directory, path))
 }
 
 /// Makes a directory, and keeps the result under a pin.
@@ -259,20 +243,19 @@ pub async fn directory(
 ) -> Result<Digest, BuildError> {
     let (known, owner) = (path.to_owned(), owner.map(str::to_owned));
     let look = move |files: Files<'_>| {
-        let owner = owner.map(|owner| destination::owner(files, &owner).0).unwrap_or_default();
+        let owner = owner.map(|owner| destination::owner(files, &owner).0);
+        let known = destination::resolve(files, &known);
         let fresh = match files.is_directory(&known) {
             true => Some(Fresh::default()),
             false => fresh::look(files, &known, None, Made { owner, mode: 0o755 }),
         };
-        (owner, fresh)
+        (known, owner, fresh)
     };
-    let (owner, fresh) = read(&job.builder, root, look).await?;
-    let (builder, root, path, latest) =
-        (job.builder.clone(), root.clone(), path.to_owned(), job.graph.source_date_epoch);
+    let (path, owner, fresh) = read(&job.builder, root, look).await?;
+    let (builder, root) = (job.builder.clone(), root.clone());
     if let Some(fresh) = fresh {
         return blocking(move || {
-            let mut layer =
-                |packer: &mut Packer<&mut dyn Write>| Ok(fresh.begin(packer, latest).map_err(PackError::from)?);
+            let mut layer = |packer: &mut Packer<&mut dyn Write>| Ok(fresh.begin(packer).map_err(PackError::from)?);
             let new =
                 NewStep { pin: &pin, description: &description, parts: &[root], configuration: &bare_configuration };
             Ok(builder.engine.images().make_step(&new, Some(&mut layer))?.digest)

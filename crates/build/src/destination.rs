@@ -4,7 +4,7 @@ use stack_dockerfile::{CopySource, CopyStep};
 use stack_engine::copying::Files;
 
 use crate::fresh::{self, Fresh, Made};
-use crate::sources::Shape;
+use crate::sources::{Form, Match};
 
 /// The most links that one path may pass through, as in the kernel.
 const LINKS: usize = 40;
@@ -19,53 +19,63 @@ pub struct Target {
     pub directory: String,
     /// The mode of directories that are made.
     pub mode: u32,
-    /// The new name of a single file.
+    /// The name of the destination, if it is a file.
     pub name: Option<String>,
     /// The place, if the files can go straight into a layer.
     pub fresh: Option<Fresh>,
 }
 
-/// Finds out where the sources of a step go.
-pub fn find(files: Files<'_>, step: &CopyStep, shapes: &[Shape]) -> Target {
-    let destination = followed(files, step.destination.clone());
-    let (owner, unknown) = match &step.owner {
-        Some(text) => owner(files, text),
-        None => Default::default(),
-    };
-    // A single file gets the name of the destination, unless that is a directory.
-    let is_name = match shapes {
-        [Shape { file: Some(_), unpacks: false, .. }] => {
-            !destination.ends_with('/') && !files.is_directory(&destination)
-        }
-        _ => false,
-    };
+/// Finds out where the matches of all sources of a step go.
+pub fn find(files: Files<'_>, step: &CopyStep, matches: &[Match]) -> Result<Target, String> {
+    let destination = resolve(files, &step.destination);
+    let (owner, unknown) = step.owner.as_ref().map(|text| owner(files, text)).unzip();
+    // The first match decides whether a missing destination becomes a file.
+    let is_file = matches.first().is_some_and(|first| first.form == Form::File)
+        && !step.destination.ends_with('/')
+        && !files.is_directory(&destination);
+    if is_file && matches.iter().any(|one| one.form != Form::File) {
+        return Err(format!("cannot copy a directory to the file {0}: write `{0}/` for a directory", step.destination));
+    }
     let (directory, name) = match destination.rsplit_once('/') {
-        Some((above, name)) if is_name => (format!("{above}/"), Some(name.to_owned())),
+        Some((above, name)) if is_file => (format!("{above}/"), Some(name.to_owned())),
         _ => (destination, None),
     };
-    let mode = step.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok()).unwrap_or(0o755);
-    let fresh = match (step.sources.as_slice(), shapes) {
-        ([CopySource::Files { keep_parents: None, .. }], [Shape { unpacks: false, is_empty: false, file, .. }]) => {
-            fresh::look(files, &directory, name.as_deref().or(file.as_deref()), Made { owner, mode })
+    // Docker makes them with the umask 022, and without special bits.
+    let mode =
+        step.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok()).map_or(0o755, |mode| mode & 0o755);
+    let look = |name: Option<&str>| fresh::look(files, &directory, name, Made { owner, mode });
+    let fresh = match (step.sources.as_slice(), matches) {
+        ([CopySource::Files { .. }], [Match { form: Form::Directory, .. }]) => look(None),
+        ([CopySource::Files { .. }], [one @ Match { form: Form::File, .. }]) => {
+            name.as_deref().or(std::str::from_utf8(&one.name).ok()).and_then(|name| look(Some(name)))
         }
         _ => None,
     };
-    Target { owner: step.owner.is_some().then_some(owner), unknown, directory, mode, name, fresh }
+    Ok(Target { owner, unknown: unknown.unwrap_or_default(), directory, mode, name, fresh })
 }
 
-/// The path that a destination leads to. Only a link at its end matters here: the kernel follows those before.
-fn followed(files: Files<'_>, mut path: String) -> String {
-    for _ in 0..LINKS {
-        if path.ends_with('/') || files.is_directory(&path) {
-            break;
+/// An absolute path without symbolic links, also those whose target is missing. A loop stays as it is, for the kernel to refuse.
+pub fn resolve(files: Files<'_>, path: &str) -> String {
+    let mut left: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
+    let (mut reached, mut links) = (String::new(), 0);
+    while let Some(part) = left.pop() {
+        match part.as_str() {
+            "" | "." => {}
+            ".." => reached.truncate(reached.rfind('/').unwrap_or_default()),
+            name => match files.link(&format!("{reached}/{name}")) {
+                None => reached = format!("{reached}/{name}"),
+                Some(_) if links == LINKS => return path.to_owned(),
+                Some(target) => {
+                    links += 1;
+                    if target.starts_with('/') {
+                        reached.clear();
+                    }
+                    left.extend(target.rsplit('/').map(str::to_owned));
+                }
+            },
         }
-        let Some(target) = files.link(&path) else { break };
-        path = match path.rsplit_once('/') {
-            Some((above, _)) if !target.starts_with('/') => format!("{above}/{target}"),
-            _ => target,
-        };
     }
-    path
+    if reached.is_empty() { "/".to_owned() } else { reached }
 }
 
 /// The numbers of `USER[:GROUP]`, and the names that the file system does not have. As in Docker, root takes the place of an

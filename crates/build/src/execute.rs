@@ -1,23 +1,25 @@
 //! Runs the steps of a graph. Steps without a path between them run at the same time.
 
+use std::collections::BTreeSet;
 use std::num::NonZero;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use futures::future::BoxFuture;
-use stack_dockerfile::{Graph, Ignore, Node, NodeId, Step};
+use stack_dockerfile::{Graph, Ignore, Mount, Node, NodeId, Step};
 use stack_engine::container::Resources;
 use stack_oci::Digest;
 use tokio::sync::{OnceCell, Semaphore};
 use tokio::task::JoinSet;
 
-use crate::cache::Hold;
+use crate::cache::{Hold, Stored};
 use crate::client::{Client, Wanted};
 use crate::context::Context;
+use crate::digests::Digests;
 use crate::error::BuildError;
 use crate::exchange::{CachePlace, Imported, Known, Steps};
 use crate::limits::within;
 use crate::plan::{Planned, planned};
-use crate::{Builder, Built, Event, Listener, Request, StepEvent, download, finish, step};
+use crate::{Builder, Built, Event, Listener, Request, StepEvent, StepNetwork, copy, download, finish, step};
 
 /// Steps that run at the same time, for each processor. Many wait for a disk or a network.
 const PLACES: usize = 4;
@@ -32,14 +34,18 @@ pub struct Job {
     ignore: Option<(Vec<u8>, Ignore)>,
     pub graph: Arc<Graph>,
     pub resources: Resources,
+    /// The network of commands that name none.
+    pub network: Option<StepNetwork>,
     /// Whether steps can have all privileges of the host.
     pub privileged: bool,
     /// Caches of other hosts.
     pub imported: Arc<Imported>,
+    /// With [`crate::Caches::is_exclusive`]: the layers of the named images.
+    reusable: Option<Vec<Vec<Digest>>>,
     listener: Listener,
     /// Limits the steps that run at the same time.
     places: Semaphore,
-    /// Keeps the image without files.
+    /// Keeps images that are no results of steps.
     pub held: Mutex<Vec<Hold>>,
     /// The results, for caches of other hosts.
     steps: Mutex<Steps>,
@@ -55,6 +61,14 @@ pub enum Place {
 }
 
 impl Place {
+    /// The known digests of its files. Blocking.
+    pub fn digests(&self) -> Digests {
+        match self {
+            Self::Context(context) => context.digests(),
+            Self::Image(_) => Digests::default(),
+        }
+    }
+
     /// The manifest, if it is an image.
     pub fn image(&self) -> Option<&Digest> {
         match self {
@@ -66,8 +80,10 @@ impl Place {
 
 /// The result of a step.
 pub struct Made {
-    /// Its files, as the keys of later steps name them.
+    /// Its files. They are on this host after [`Self::ready`].
     pub place: Place,
+    /// Stands for it in the keys of later steps. A context has none: its content counts.
+    pub id: Option<Digest>,
     /// Keeps it in the cache.
     _hold: Option<Hold>,
     /// Another host has it.
@@ -78,22 +94,23 @@ pub struct Made {
 pub struct Away {
     index: usize,
     key: Digest,
+    id: Digest,
     inputs: Vec<Arc<Made>>,
     here: OnceCell<(Hold, Digest)>,
 }
 
 impl Made {
-    pub fn here((hold, image): (Hold, Digest)) -> Self {
-        Self { place: Place::Image(image), _hold: Some(hold), away: None }
+    pub fn here(Stored { hold, image, id }: Stored) -> Self {
+        Self { place: Place::Image(image), id: Some(id), _hold: Some(hold), away: None }
     }
 
-    pub fn away(index: usize, image: Digest, key: Digest, inputs: &[Arc<Self>]) -> Self {
-        let away = Away { index, key, inputs: inputs.to_vec(), here: OnceCell::new() };
-        Self { place: Place::Image(image), _hold: None, away: Some(away) }
+    pub fn away(index: usize, known: &Known, key: Digest, inputs: &[Arc<Self>]) -> Self {
+        let away = Away { index, key, id: known.id.clone(), inputs: inputs.to_vec(), here: OnceCell::new() };
+        Self { place: Place::Image(known.image.clone()), id: Some(known.id.clone()), _hold: None, away: Some(away) }
     }
 
     fn files(context: Arc<Context>) -> Self {
-        Self { place: Place::Context(context), _hold: None, away: None }
+        Self { place: Place::Context(context), id: None, _hold: None, away: None }
     }
 
     /// The files on this host.
@@ -109,15 +126,15 @@ impl Made {
 impl Away {
     /// Gets the result from the other host, or runs the step.
     async fn bring(&self, job: &Arc<Job>) -> Result<(Hold, Digest), BuildError> {
-        let hold = job.builder.cache.name(&self.key);
-        if let Some(image) = job.bring(self.index, &self.key, &hold.pin).await {
+        let hold = job.builder.cache.name(&self.key, &self.id);
+        if let Some(image) = job.bring(self.index, (&self.key, &self.id), &hold.pin).await {
             return Ok((hold, image));
         }
         let again = async {
             job.start(self.index).await;
-            let made = step::again(job, self.index, &self.key, &self.inputs).await?;
-            job.tell(self.index, StepEvent::Done { image: made.1.hex().to_owned() }).await;
-            Ok(made)
+            let image = step::again(job, self.index, &hold.pin, &self.inputs).await?;
+            job.tell(self.index, StepEvent::Done { image: image.hex().to_owned() }).await;
+            Ok((hold, image))
         };
         attempt(job, self.index, again).await
     }
@@ -134,16 +151,26 @@ impl Job {
         let _ = self.listener.send(Event::Step { number, total, id: node.digest.clone(), what }).await;
     }
 
-    /// Brings the result for a key from a cache of another host, under a pin. None if the step must run.
-    pub async fn bring(&self, index: usize, key: &Digest, pin: &str) -> Option<Digest> {
+    /// Brings the result with a key and an id from a cache of another host, under a pin. None if the step must run.
+    pub async fn bring(&self, index: usize, key: (&Digest, &Digest), pin: &str) -> Option<Digest> {
         match self.imported.bring(self.builder.engine.images(), &*self.client, key, pin).await {
             Ok(found) => found,
             Err(problem) => {
-                let text = format!("warning: the cache cannot be used, so the step runs: {problem}\n");
-                self.tell(index, StepEvent::Output { bytes: text.into_bytes() }).await;
+                self.warn(index, &format!("the cache cannot be used, so the step runs: {problem}")).await;
                 None
             }
         }
+    }
+
+    /// Adds a warning to the output of a step.
+    pub async fn warn(&self, index: usize, text: &str) {
+        self.tell(index, StepEvent::Output { bytes: format!("warning: {text}\n").into_bytes(), is_stderr: true }).await;
+    }
+
+    /// Whether the build may use a result in the cache of this host.
+    pub fn may_reuse(&self, image: &Digest) -> bool {
+        let Some(named) = &self.reusable else { return true };
+        diff_ids(&self.builder, image).is_some_and(|own| named.iter().any(|layers| layers.starts_with(&own)))
     }
 
     /// Tells that a step starts.
@@ -160,8 +187,8 @@ impl Job {
     }
 
     /// Remembers a result for caches of other hosts.
-    pub fn note(&self, key: &Digest, image: &Digest, description: &str) {
-        let known = Known { image: image.clone(), description: description.to_owned(), layers: None };
+    pub fn note(&self, key: &Digest, (image, id): (&Digest, &Digest), description: &str) {
+        let known = Known { image: image.clone(), id: id.clone(), description: description.to_owned(), layers: None };
         self.steps().insert(key.clone(), known);
     }
 
@@ -170,7 +197,7 @@ impl Job {
         let images = self.builder.engine.images();
         let mut steps = self.steps().clone();
         for (key, known) in &mut steps {
-            let away = || self.imported.find(key).and_then(|known| known.layers.clone());
+            let away = || self.imported.find(key).filter(|other| other.id == known.id)?.layers.clone();
             known.layers = images.step_layers(&known.image).ok().or_else(away);
         }
         steps
@@ -183,7 +210,10 @@ pub async fn build(builder: &Builder, mut request: Request, listener: Listener) 
     let client = Arc::clone(&request.client);
     let (planned, imported) =
         tokio::join!(planned(builder, &mut request, &listener), imported(builder, &*client, &caches.from, &listener));
-    let Planned { graph, leases, ignore } = planned?;
+    let Planned { graph, leases, held, ignore } = planned?;
+    reset_cache_mounts(builder, &graph).await?;
+    let layers = |place: &CachePlace| diff_ids(builder, &builder.engine.images().get(&place.to_string()).ok()?.digest);
+    let reusable = caches.is_exclusive.then(|| caches.from.iter().filter_map(layers).collect());
     let job = Arc::new(Job {
         builder: builder.clone(),
         client: request.client,
@@ -194,7 +224,9 @@ pub async fn build(builder: &Builder, mut request: Request, listener: Listener) 
         privileged: request.privileged && builder.permits_privileged,
         imported: Arc::new(imported),
         listener,
-        held: Mutex::default(),
+        held: Mutex::new(held),
+        network: request.network,
+        reusable,
         places: Semaphore::new(std::thread::available_parallelism().map_or(1, NonZero::get) * PLACES),
         steps: Mutex::default(),
     });
@@ -202,6 +234,26 @@ pub async fn build(builder: &Builder, mut request: Request, listener: Listener) 
     let built = finish::finish(&job, results, request.names, &caches).await;
     drop(leases);
     built
+}
+
+fn diff_ids(builder: &Builder, image: &Digest) -> Option<Vec<Digest>> {
+    Some(builder.engine.images().step_layers(image).ok()?.into_iter().map(|layer| layer.diff_id).collect())
+}
+
+/// Steps without the cache begin with new cache mounts, which the steps of the build then share.
+async fn reset_cache_mounts(builder: &Builder, graph: &Graph) -> Result<(), BuildError> {
+    let mut ids = BTreeSet::new();
+    for node in graph.nodes.iter().filter(|node| node.ignore_cache) {
+        let Step::Run(step) = &node.step else { continue };
+        for mount in &step.mounts {
+            if let Mount::Cache { id, .. } = mount {
+                ids.insert(id.clone());
+            }
+        }
+    }
+    let cache = builder.cache.clone();
+    let reset = move || ids.iter().try_for_each(|id| cache.reset_mount(id));
+    copy::blocking(move || reset().map_err(BuildError::io("empty a cache mount"))).await
 }
 
 /// Reads the caches of other hosts. A build also runs without them.

@@ -1,18 +1,18 @@
 //! The images of a build: files of the last steps with a configuration and names.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use stack_dockerfile::{BuildResult, ImageConfiguration};
 use stack_images::steps::NewStep;
-use stack_images::{ImageStore, Reference};
+use stack_images::{ImageStore, Reference, StepFormat};
 use stack_oci::Digest;
 
 use crate::error::BuildError;
 use crate::exchange::{CacheError, CacheTarget, INLINE, Imported, Listing, Steps, Written};
-use crate::execute::{Job, Made, Place};
-use crate::step::{epoch, key};
-use crate::{Builder, Built, Caches, Client, PlatformImage};
+use crate::execute::{Job, Made};
+use crate::step::key;
+use crate::{Builder, Built, Caches, Client, PlatformImage, epoch};
 
 /// The steps of a build, for caches of other hosts.
 pub struct Kept {
@@ -28,7 +28,7 @@ pub async fn finish(
     names: Option<Vec<Reference>>,
     caches: &Caches,
 ) -> Result<Built, BuildError> {
-    let steps = match caches.inline || caches.is_written {
+    let mut steps = match caches.inline || caches.is_written {
         true => {
             let job = Arc::clone(job);
             tokio::task::spawn_blocking(move || job.known_steps()).await.map_err(|_| BuildError::Interrupted)?
@@ -39,16 +39,28 @@ pub async fn finish(
     let suits = |(_, result): &(usize, &BuildResult)| host.suits(&result.platform);
     // Of equal ones, the first.
     let main = job.graph.results.iter().enumerate().rev().max_by_key(suits).map_or(0, |(index, _)| index);
-    let mut platforms = Vec::new();
-    for (index, result) in job.graph.results.iter().enumerate() {
-        let root = match result.root.and_then(|root| results.get(root.0)).and_then(Option::as_ref) {
-            Some(made) => Some(made.ready(job).await?),
-            None => None,
+    let (mut roots, mut clamped) = (Vec::new(), BTreeMap::new());
+    for result in &job.graph.results {
+        let Some(made) = result.root.and_then(|root| results.get(root.0)).and_then(Option::as_ref) else {
+            roots.push(Vec::new());
+            continue;
         };
-        let root = root.as_ref().and_then(Place::image).cloned();
+        let root = made.ready(job).await?.image().cloned().ok_or(BuildError::Interrupted)?;
+        roots.push(match job.graph.source_date_epoch {
+            Some(seconds) => epoch::clamp(job, (result, &root), seconds, &mut clamped).await?,
+            None => vec![root],
+        });
+    }
+    // Exported caches share their layers with the image.
+    for layer in steps.values_mut().filter_map(|known| known.layers.as_mut()).flatten() {
+        if let Some(new) = clamped.get(&layer.blob) {
+            layer.clone_from(new);
+        }
+    }
+    let mut platforms = Vec::new();
+    for (index, (result, parts)) in job.graph.results.iter().zip(roots).enumerate() {
         let names = names.clone().filter(|_| index == main);
-        let inline = caches.inline.then_some(&steps);
-        platforms.push(one(job, result, root, names, inline).await?);
+        platforms.push(one(job, result, parts, names, caches.inline.then_some(&steps)).await?);
     }
     let PlatformImage { image, hold, .. } = platforms.get(main).ok_or(BuildError::Interrupted)?;
     let (image, hold) = (image.clone(), hold.clone());
@@ -56,11 +68,11 @@ pub async fn finish(
     Ok(Built { image, hold, platforms, graph: Arc::clone(&job.graph), kept })
 }
 
-/// The image of a platform.
+/// The image of a platform, with the layers of `parts`.
 async fn one(
     job: &Job,
     result: &BuildResult,
-    root: Option<Digest>,
+    parts: Vec<Digest>,
     names: Option<Vec<Reference>>,
     inline: Option<&Steps>,
 ) -> Result<PlatformImage, BuildError> {
@@ -68,25 +80,23 @@ async fn one(
     let text = serde_json::to_string(&result.configuration).map_err(|_| BuildError::Interrupted)?;
     let listing = match inline {
         Some(steps) => {
-            let layers = match &root {
-                Some(root) => layers(&images, root)?,
-                None => BTreeSet::new(),
-            };
-            Some(serde_json::to_value(Listing::new(steps, Some(&layers))).map_err(|_| BuildError::Interrupted)?)
+            let mut blobs = BTreeSet::new();
+            for part in &parts {
+                blobs.extend(layers(&images, part)?);
+            }
+            Some(serde_json::to_value(Listing::new(steps, Some(&blobs))).map_err(|_| BuildError::Interrupted)?)
         }
         None => None,
     };
-    let epoch_text = epoch(job);
-    let inline_text = listing.as_ref().map(ToString::to_string);
-    let mut parts = vec!["image", &text, root.as_ref().map(Digest::as_str).unwrap_or_default(), &epoch_text];
-    parts.extend(inline_text.as_deref());
-    let own = key(&parts);
+    let epoch_text = job.graph.source_date_epoch.map(|seconds| seconds.to_string()).unwrap_or_default();
+    let inline_text = listing.as_ref().map(ToString::to_string).unwrap_or_default();
+    let parts_text: String = parts.iter().map(Digest::as_str).collect();
+    let own = key(&["image", &text, &parts_text, &epoch_text, &inline_text]);
     let _turn = cache.turn(&own).await;
     let hold = match cache.find(&own).await? {
-        Some((hold, _)) => hold,
-        None => cache.name(&own),
+        Some(found) => found.hold,
+        None => cache.name(&own, &own),
     };
-    let parts: Vec<Digest> = root.into_iter().collect();
     let epoch = job.graph.source_date_epoch.and_then(|seconds| jiff::Timestamp::from_second(seconds).ok());
     let created = epoch.unwrap_or_else(jiff::Timestamp::now).to_string();
     let (platform, configuration) = (result.platform.clone(), result.configuration.clone());
@@ -142,6 +152,25 @@ fn layers(images: &ImageStore, image: &Digest) -> Result<BTreeSet<Digest>, Build
 }
 
 impl Builder {
+    /// The images of a build with other manifests. `formats`: one for each platform.
+    ///
+    /// # Errors
+    /// If a layer is damaged, or the disk refuses.
+    pub async fn reformat(&self, built: &Built, formats: Vec<StepFormat>) -> Result<Built, BuildError> {
+        let mut platforms = Vec::new();
+        for (one, format) in built.platforms.iter().zip(formats) {
+            let text = serde_json::to_string(&format).map_err(|_| BuildError::Interrupted)?;
+            let (key, image) = (key(&["format", one.image.digest.as_str(), &text]), one.image.digest.clone());
+            let stored =
+                self.cache.find_or_make(&key, move |images, pin| images.reformat_step(&image, &format, pin)).await?;
+            let image = self.engine.images().get(stored.image.as_str()).map_err(stack_images::CommitError::from)?;
+            platforms.push(PlatformImage { platform: one.platform.clone(), image, hold: Arc::new(stored.hold) });
+        }
+        let main = platforms.iter().find(|one| one.image.id == built.image.id).ok_or(BuildError::Interrupted)?;
+        let (image, hold) = (main.image.clone(), Arc::clone(&main.hold));
+        Ok(Built { image, hold, platforms, graph: Arc::clone(&built.graph), kept: None })
+    }
+
     /// Writes the cache of a build that was asked to keep its steps. Answers the digest and length of its manifest.
     ///
     /// # Errors

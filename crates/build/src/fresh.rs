@@ -24,7 +24,7 @@ pub struct Fresh {
 /// The owner and mode of directories that are made.
 #[derive(Clone, Copy)]
 pub struct Made {
-    pub owner: (u32, u32),
+    pub owner: Option<(u32, u32)>,
     pub mode: u32,
 }
 
@@ -37,17 +37,23 @@ pub fn look(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -
     {
         return None;
     }
-    let (mut above, mut path, mut is_there) = (Vec::new(), String::new(), true);
+    let (mut above, mut path, mut is_there) = (Vec::<Entry>::new(), String::new(), true);
     for part in parts {
         path = if path.is_empty() { part.to_owned() } else { format!("{path}/{part}") };
         is_there = is_there && files.exists(&path);
+        if !is_there {
+            touch(above.last_mut());
+        }
         above.push(if is_there {
             if !files.is_real_directory(&path) {
                 return None;
             }
             entry(files, &path)?
         } else {
-            let Made { owner: (user, group), mode } = made;
+            // As with mkdir(2).
+            let setgid = above.last().filter(|parent| parent.mode & nix::libc::S_ISGID != 0);
+            let (user, group) = made.owner.unwrap_or((0, setgid.map_or(0, |parent| parent.group)));
+            let mode = made.mode | setgid.map_or(0, |_| nix::libc::S_ISGID);
             Entry { kind: Kind::Directory, user, group, ..described(&format!("{path}/"), 0, mode) }
         });
     }
@@ -55,7 +61,15 @@ pub fn look(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -
         Some(name) => !is_there || !files.exists(&format!("{path}/{name}")),
         None => !is_there || files.names(if path.is_empty() { "/" } else { &path }).is_ok_and(|names| names.is_empty()),
     };
+    touch(above.last_mut());
     is_new.then_some(Fresh { above, path })
+}
+
+/// A directory with a new entry has a new time.
+fn touch(directory: Option<&mut Entry>) {
+    if let Some(directory) = directory {
+        directory.modified = described("", 0, 0).modified;
+    }
 }
 
 /// A directory as an archive describes it.
@@ -67,11 +81,7 @@ fn entry(files: Files<'_>, path: &str) -> Option<Entry> {
 
 impl Fresh {
     /// Describes the directories that lead to the place.
-    pub fn begin(&self, packer: &mut Packer<&mut dyn Write>, latest: Option<i64>) -> std::io::Result<()> {
-        for entry in &self.above {
-            let modified = latest.map_or(entry.modified, |latest| entry.modified.min((latest, 0)));
-            packer.archive().entry(&Entry { modified, ..entry.clone() })?;
-        }
-        Ok(())
+    pub fn begin(&self, packer: &mut Packer<&mut dyn Write>) -> std::io::Result<()> {
+        self.above.iter().try_for_each(|entry| packer.archive().entry(entry))
     }
 }

@@ -4,6 +4,7 @@
 //! `cache` finds results of earlier builds. A result is an image that belongs to a pin of the image store.
 
 mod cache;
+mod cache_filter;
 mod cache_mounts;
 mod client;
 mod container;
@@ -13,6 +14,7 @@ mod destination;
 mod digests;
 mod download;
 mod emulation;
+mod epoch;
 mod error;
 mod exchange;
 mod execute;
@@ -20,8 +22,10 @@ mod finish;
 mod fresh;
 mod git;
 mod kept;
+mod layout;
 mod limits;
 mod mode;
+mod mounts;
 mod plan;
 mod private;
 mod received;
@@ -36,18 +40,21 @@ use std::sync::Arc;
 
 use stack_dockerfile::{Graph, Options, Warning};
 use stack_engine::Engine;
-use stack_engine::container::Resources;
+use stack_engine::container::{ContainerId, Resources};
 use stack_engine::copying::Files;
+use stack_engine::network::NetworkEndpoint;
 use stack_images::{Image, PullProgress, Reference, SaveError, Saving};
 use stack_oci::{Digest, Platform};
 use tokio::sync::{OnceCell, mpsc};
 
 pub use crate::cache::{Cached, Pruned};
+pub use crate::cache_filter::CacheFilter;
 pub use crate::client::{Agent, Client, Sent, Stream, Texts, Wanted};
 pub use crate::context::Context;
 pub use crate::emulation::platforms;
 pub use crate::error::BuildError;
 pub use crate::exchange::{AskedTarget, CacheError, CacheOption, CacheOptions, CachePlace, CacheTarget};
+pub use crate::layout::OCI_LAYOUT;
 pub use crate::limits::Limits;
 pub use crate::received::{Agents, Listing, ReceiveError, Received, ReceivedBuild};
 
@@ -76,6 +83,17 @@ pub struct Request {
     pub caches: Caches,
     /// Whether the client permits `RUN --security=insecure`.
     pub privileged: bool,
+    /// Replaces the default network of `RUN`.
+    pub network: Option<StepNetwork>,
+}
+
+/// A network of the engine for `RUN`.
+#[derive(Debug, Clone)]
+pub enum StepNetwork {
+    /// One with a name.
+    Named(Box<NetworkEndpoint>),
+    /// That of a running container.
+    Container(ContainerId),
 }
 
 /// The use of caches that hosts exchange.
@@ -87,6 +105,8 @@ pub struct Caches {
     pub inline: bool,
     /// Whether [`Builder::write_cache`] follows.
     pub is_written: bool,
+    /// Whether the cache of this host only counts for the layers of the images in `from`, as in Docker's classic builder.
+    pub is_exclusive: bool,
 }
 
 /// The result of a build.
@@ -155,6 +175,11 @@ pub enum Event {
         /// The reason if it failed.
         problem: Option<String>,
     },
+    /// An option has no effect.
+    Unused {
+        /// The warning.
+        text: String,
+    },
     /// Findings of the checks.
     Warnings {
         /// The name of the Dockerfile.
@@ -198,6 +223,8 @@ pub enum StepEvent {
     Output {
         /// The bytes.
         bytes: Vec<u8>,
+        /// Whether they go to standard error.
+        is_stderr: bool,
     },
     /// It succeeded.
     Done {
@@ -384,7 +411,7 @@ impl Builder {
     /// Why there is no image.
     pub async fn build(&self, request: Request, listener: Listener) -> Result<Built, BuildError> {
         let outcome = execute::build(self, request, listener).await;
-        if let Err(error) = self.cache.prune(CACHE_LIMIT, None).await {
+        if let Err(error) = self.cache.prune(CACHE_LIMIT, None, CacheFilter::default()).await {
             tracing::warn!(error = stack_faults::full_text(&error), "the build cache could not be reduced");
         }
         outcome
@@ -398,15 +425,39 @@ impl Builder {
         self.cache.list()
     }
 
+    /// The bytes of the cache that a prune keeps: at least `reserved`, at most `max_used`, and so few that `min_free` bytes of the
+    /// disk are free. 0 stands for no such limit.
+    ///
+    /// # Errors
+    /// If the records or the free space cannot be read.
+    pub async fn bytes_to_keep(&self, reserved: u64, max_used: u64, min_free: u64) -> Result<u64, BuildError> {
+        if min_free == 0 {
+            return Ok(reserved.max(max_used));
+        }
+        self.clean().await;
+        let free =
+            limits::free(&self.directory).map_err(io::Error::from).map_err(BuildError::io("read the free space"))?;
+        let used: u64 = self.cached()?.iter().map(|entry| entry.bytes).sum();
+        let room = used.saturating_add(free).saturating_sub(min_free);
+        Ok(reserved.max(if max_used == 0 { room } else { room.min(max_used) }))
+    }
+
+    /// The address of the host on the default network of `RUN`, which is made if it is missing.
+    pub async fn host_gateway(&self) -> Option<String> {
+        let network = self.engine.networks().create_network(run::NETWORK).await;
+        let network = network.inspect_err(|error| tracing::warn!(%error, "builds have no `host-gateway`")).ok()?;
+        network.pools().next().map(|pool| pool.gateway.to_string())
+    }
+
     /// Removes the least recently used steps until `keep` bytes are left. `before`: only those last used before this time, in
     /// seconds since 1970. Steps of running builds stay.
     ///
     /// # Errors
     /// If the records cannot be written, or space cannot be freed.
-    pub async fn prune(&self, keep: u64, before: Option<u64>) -> Result<Pruned, BuildError> {
-        if keep == 0 && before.is_none() {
+    pub async fn prune(&self, keep: u64, before: Option<u64>, filter: CacheFilter) -> Result<Pruned, BuildError> {
+        if keep == 0 && before.is_none() && filter.matches_contexts() {
             kept::clear(&self.kept()).map_err(BuildError::io("remove the files of earlier builds"))?;
         }
-        self.cache.prune(keep, before).await
+        self.cache.prune(keep, before, filter).await
     }
 }

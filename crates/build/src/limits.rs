@@ -43,7 +43,8 @@ impl Limits {
     }
 }
 
-fn free(directory: &Path) -> nix::Result<u64> {
+/// The free bytes of the disk of a directory.
+pub fn free(directory: &Path) -> nix::Result<u64> {
     let disk = nix::sys::statvfs::statvfs(directory)?;
     Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
 }

@@ -1,18 +1,23 @@
 //! Gets base images until the Dockerfile is a graph of steps.
 
-use stack_dockerfile::{BaseImage, Dockerfile, Graph, Ignore, ImageConfiguration, Images, MissingImage, Plan, plan};
+use stack_dockerfile::{
+    BaseImage, Dockerfile, Graph, Ignore, ImageConfiguration, Images, MissingImage, Plan, other_frontend, plan,
+};
 use stack_images::content::Lease;
 use stack_images::{Image, Reference};
 use stack_oci::Platform;
 
+use crate::cache::Hold;
 use crate::client::Texts;
 use crate::error::BuildError;
+use crate::layout::{self, OCI_LAYOUT};
 use crate::{Builder, Event, Listener, RESULT, Request};
 
 /// A graph, and what keeps its base images.
 pub struct Planned {
     pub graph: Graph,
     pub leases: Vec<Lease>,
+    pub held: Vec<Hold>,
     /// The `.dockerignore` file.
     pub ignore: Option<(Vec<u8>, Ignore)>,
 }
@@ -20,8 +25,20 @@ pub struct Planned {
 /// Reads the Dockerfile and `.dockerignore` of a client, and plans the build.
 pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listener) -> Result<Planned, BuildError> {
     let Texts { name: file, dockerfile: text, ignore } = request.client.texts().await?;
-    let dockerfile = Dockerfile::parse(&text)
-        .map_err(|error| BuildError::Dockerfile(error.render(&file, &stack_dockerfile::decode(&text))))?;
+    let frontend = other_frontend(&stack_dockerfile::decode(&text), &request.options).map(|name| {
+        format!(
+            "the frontend `{name}` is not supported, so {file} is read as `docker/dockerfile:1`; if it needs that frontend, \
+             build it with BuildKit and push the image"
+        )
+    });
+    let dockerfile = Dockerfile::parse(&text).map_err(|error| {
+        let shown = error.render(&file, &stack_dockerfile::decode(&text));
+        BuildError::Dockerfile(shown + frontend.as_deref().unwrap_or_default())
+    })?;
+    if let Some(text) = frontend {
+        // The client may have disconnected.
+        let _ = listener.send(Event::Unused { text }).await;
+    }
     let ignore = match ignore {
         Some(text) => {
             let ignore =
@@ -32,7 +49,7 @@ pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listen
         None => None,
     };
     let mut images = Images::new();
-    let mut leases = Vec::new();
+    let (mut leases, mut held) = (Vec::new(), Vec::new());
     loop {
         let next = plan(&dockerfile, &request.options, &images);
         let missing = match next
@@ -44,12 +61,22 @@ pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listen
                     // The client may have disconnected.
                     let _ = listener.send(found).await;
                 }
-                return Ok(Planned { graph: *graph, leases, ignore });
+                return Ok(Planned { graph: *graph, leases, held, ignore });
             }
             Plan::Resolve(missing) => missing,
         };
         for one in missing {
-            let image = base(builder, request, &one, listener).await?;
+            let image = match one.request.reference.strip_prefix(OCI_LAYOUT) {
+                Some(name) => {
+                    let stored = layout::import(builder, &*request.client, name, &one.request.platform).await;
+                    let stored = stored.map_err(|reason| BuildError::Client {
+                        problem: format!("line {}: cannot read the OCI layout: {reason}", one.span.line),
+                    })?;
+                    held.push(stored.hold);
+                    builder.engine.images().get(stored.image.as_str()).map_err(stack_images::CommitError::from)?
+                }
+                None => base(builder, request, &one, listener).await?,
+            };
             leases.push(builder.engine.images().lease(&image.digest).map_err(stack_images::CommitError::from)?);
             let configuration = ImageConfiguration::read(&image.raw_config).map_err(|error| {
                 BuildError::Dockerfile(format!("the configuration of {} is damaged: {error}", one.request.reference))

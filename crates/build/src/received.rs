@@ -506,6 +506,7 @@ fn entry(listed: &Listed) -> Entry {
     let (kind, link, size) = match &listed.kind {
         ListedKind::Directory => (Kind::Directory, Vec::new(), 0),
         ListedKind::File { bytes, .. } => (Kind::File, Vec::new(), *bytes),
+        ListedKind::HardLink { target, .. } => (Kind::HardLink, target.clone().into_bytes(), 0),
         ListedKind::Link { target } => (Kind::Symlink, target.clone().into_bytes(), 0),
     };
     Entry {

@@ -3,141 +3,158 @@
 use std::fs::File;
 use std::io::{self, Write};
 use std::os::fd::{AsFd as _, AsRawFd as _, OwnedFd};
+use std::os::unix::ffi::OsStringExt as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use stack_dockerfile::{CopySource, CopyStep, Decision, Ignore};
 use stack_engine::copying::Files;
+use stack_faults::full_text;
 use stack_images::compression::decoder;
-use stack_images::pack::{Choice, Edit, PackError, Packer};
+use stack_images::pack::{Choice, Edit, Packer, disk_time};
 use stack_images::tar_reader::{Entry, Kind, TarReader};
 use stack_oci::{Digest, Hasher};
 
 use crate::digests::Digests;
 use crate::mode::changed;
 
-/// What a source is, which decides about the destination.
+/// The files of a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shape {
-    /// The digest of names, owners, modes and content, without times, and of what follows.
+    /// The digest of names, owners, modes and content, without times.
     pub digest: Digest,
-    /// The name of its only file. None if it is a directory, or several files.
-    pub file: Option<String>,
-    /// Whether this file is an archive that is unpacked.
-    pub unpacks: bool,
-    /// Whether no file fits its pattern.
-    pub is_empty: bool,
+    /// What its pattern matches, in the order of the names.
+    pub matches: Vec<Match>,
 }
 
-/// How files are written.
-#[derive(Clone, Copy)]
-pub enum Form<'a> {
-    /// For the digest of everything: without times, and with the digests of files.
-    Digest(&'a Digests),
-    /// To a directory.
+/// A file or directory of a source. Names need not be UTF-8.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Match {
+    path: Vec<u8>,
+    /// Its name in the destination directory.
+    pub name: Vec<u8>,
+    pub form: Form,
+}
+
+/// How a match is copied.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Form {
+    /// As it is. It can get the name of the destination.
+    File,
+    /// Only its content.
     Directory,
-    /// A single file, with this name.
-    File(&'a str),
-    /// The bytes of the archive itself.
+    /// Unpacked.
     Archive,
+    /// With the directories above it: `--parents`.
+    Tree,
 }
 
-/// A file or directory of a source.
-struct Found {
-    held: OwnedFd,
-    name: String,
-    is_directory: bool,
-}
+impl Match {
+    fn open(&self, files: Files<'_>) -> Result<OwnedFd, String> {
+        files.open_bytes(&self.path).map_err(|error| unreadable(&self.path, &error))
+    }
 
-impl Found {
-    /// Packs the content of a directory, or a file, which can get another name. `place` is the directory in the archive.
-    fn pack<W: Write>(&self, packer: &mut Packer<W>, place: &str, name: Option<&str>) -> Result<(), PackError> {
-        if self.is_directory {
-            return packer.contents(self.held.as_fd(), place.as_bytes());
-        }
-        let name = name.unwrap_or(&self.name);
-        let path = if place.is_empty() { name.to_owned() } else { format!("{place}/{name}") };
-        packer.one(self.held.as_fd(), path.as_bytes())
+    /// `place` is the directory in the archive. `name`: a new one for a file.
+    fn pack<W: Write>(
+        &self,
+        packer: &mut Packer<W>,
+        files: Files<'_>,
+        place: &str,
+        name: Option<&str>,
+    ) -> Result<(), String> {
+        let held = self.open(files)?;
+        let name = name.map_or(self.name.as_slice(), str::as_bytes);
+        let path = if place.is_empty() { name.to_vec() } else { joined(place.as_bytes(), name) };
+        // This match can replace a file of an earlier one, which then is the wrong target for a link.
+        packer.forget_hard_links();
+        let packed = match self.form {
+            Form::Directory => packer.contents(held.as_fd(), place.as_bytes()),
+            Form::File | Form::Archive | Form::Tree => packer.tree(held.as_fd(), &path),
+        };
+        packed.map_err(|error| full_text(&error))
     }
 }
 
-/// Finds out what a source is.
+/// Finds the files of a source of a copy.
 pub fn examine(files: Files<'_>, step: &CopyStep, source: &CopySource, digests: Digests) -> Result<Shape, String> {
-    let CopySource::Files { path, unpack, keep_parents, .. } = source else {
-        let CopySource::File(file) = source else { return Err("an unknown source".to_owned()) };
-        return Ok(Shape { digest: Digest::of(b""), file: Some(file.name.clone()), unpacks: false, is_empty: false });
-    };
-    let found = find(files, path, keep_parents.as_deref())?;
-    let single = match found.as_slice() {
-        [one] if !one.is_directory && keep_parents.is_none() => Some(one),
-        _ => None,
-    };
-    let unpacks = *unpack && single.is_some_and(|one| is_archive(&one.held));
-    let file = single.map(|one| one.name.clone());
-    let content = write(Hasher::new(), files, step, source, Form::Digest(&digests))?.finish();
-    // A file and a directory with only this file have the same archive, but other destinations.
-    let digest = Digest::of(format!("{content} {}", file.is_some()).as_bytes());
-    Ok(Shape { digest, file, unpacks, is_empty: found.is_empty() })
-}
-
-/// Writes a source.
-pub fn write<W: Write>(
-    mut to: W,
-    files: Files<'_>,
-    step: &CopyStep,
-    source: &CopySource,
-    form: Form<'_>,
-) -> Result<W, String> {
-    let told = |error: &dyn std::error::Error| stack_faults::full_text(error);
-    let mode = step.mode.as_deref();
-    let (path, parents) = match source {
-        CopySource::Files { path, keep_parents, .. } => (path, keep_parents.as_deref()),
+    let mut matches = match source {
+        CopySource::Files { path, unpack, keep_parents, .. } => find(files, path, keep_parents.as_deref(), *unpack)?,
+        // Its text is part of the definition.
         CopySource::File(file) => {
-            let name = if let Form::File(name) = form { name } else { &file.name };
-            let mut packer = Packer::new(to);
-            let mode = mode.and_then(|mode| changed(mode, 0o644, false)).unwrap_or(0o644);
-            let entry = described(name, file.content.len() as u64, mode);
-            let archive = packer.archive();
-            archive.entry(&entry).and_then(|()| archive.write_all(file.content.as_bytes())).map_err(|e| told(&e))?;
-            return packer.finish().map_err(|error| told(&error));
+            let one = Match { path: Vec::new(), name: file.name.clone().into_bytes(), form: Form::File };
+            return Ok(Shape { digest: Digest::of(b""), matches: vec![one] });
         }
     };
-    let found = find(files, path, parents)?;
-    if let (Form::Archive, [one]) = (form, found.as_slice()) {
-        reopened(&one.held).and_then(|mut file| io::copy(&mut file, &mut to)).map_err(|error| told(&error))?;
-        return Ok(to);
+    let excluded = excluded(step)?;
+    matches.retain(|one| {
+        matches!(one.form, Form::Directory | Form::Tree)
+            || excluded.decide(&String::from_utf8_lossy(&one.name)) == Decision::Include
+    });
+    shape(files, matches, edit(step, None)?, digests)
+}
+
+/// Finds the files of a mount. Its path is no pattern, and the owner and mode of a directory count.
+pub fn examine_mount(files: Files<'_>, path: &str, digests: Digests) -> Result<Shape, String> {
+    let one = Match { path: path.into(), name: b"mount".to_vec(), form: Form::Tree };
+    shape(files, vec![one], Box::new(|_| Choice::Write), digests)
+}
+
+fn shape(files: Files<'_>, matches: Vec<Match>, mut edit: Edit, digests: Digests) -> Result<Shape, String> {
+    let mut packer = Packer::new(Hasher::new());
+    packer.digests(Box::new(digests));
+    packer.edit(Box::new(move |entry| {
+        entry.modified = (0, 0);
+        edit(entry)
+    }));
+    for one in &matches {
+        // A file and a directory with only this file have the same archive, but other destinations.
+        packer.marker(format!("/{:?}", one.form).into_bytes()).map_err(|error| full_text(&error))?;
+        one.pack(&mut packer, files, "", None)?;
+    }
+    Ok(Shape { digest: packer.finish().map_err(|error| full_text(&error))?.finish(), matches })
+}
+
+/// Writes matches of a source as an archive. One that is unpacked must be alone. `name`: a new one for a single file.
+pub fn write(
+    mut to: impl Write,
+    files: Files<'_>,
+    (step, source): (&CopyStep, &CopySource),
+    matches: &[Match],
+    name: Option<&str>,
+) -> Result<(), String> {
+    if let [one @ Match { form: Form::Archive, .. }] = matches {
+        let copied = reopened(&one.open(files)?).and_then(|mut file| io::copy(&mut file, &mut to));
+        return copied.and_then(|_| to.flush()).map_err(|error| full_text(&error));
     }
     let mut packer = Packer::new(to);
-    packer.edit(edit(step, matches!(form, Form::Digest(_)))?);
-    if let Form::Digest(digests) = form {
-        packer.digests(Box::new(digests.clone()));
+    match source {
+        CopySource::Files { .. } => {
+            packer.edit(edit(step, name)?);
+            matches.iter().try_for_each(|one| one.pack(&mut packer, files, "", name))?;
+        }
+        CopySource::File(file) => {
+            let mode = step.mode.as_deref().and_then(|mode| changed(mode, 0o644, false)).unwrap_or(0o644);
+            let entry = described(name.unwrap_or(&file.name), file.content.len() as u64, mode);
+            let archive = packer.archive();
+            let written = archive.entry(&entry).and_then(|()| archive.write_all(file.content.as_bytes()));
+            written.map_err(|error| full_text(&error))?;
+        }
     }
-    for one in &found {
-        let name = if let Form::File(name) = form { Some(name) } else { None };
-        let packed = match parents {
-            Some(_) => packer.tree(one.held.as_fd(), one.name.as_bytes()),
-            None => one.pack(&mut packer, "", name),
-        };
-        packed.map_err(|error| told(&error))?;
-    }
-    packer.finish().map_err(|error| told(&error))
+    packer.finish().map(drop).map_err(|error| full_text(&error))
 }
 
-/// Writes a source below a new place of a layer. False if a name has a meaning in layers: then the layer is not usable.
+/// Writes a match below a new place of a layer. False if a name has a meaning in layers: then the layer is not usable.
 pub fn write_fresh(
     packer: &mut Packer<&mut dyn Write>,
     files: Files<'_>,
     step: &CopyStep,
-    source: &CopySource,
+    one: &Match,
     (place, name): (&str, Option<&str>),
-    (owner, latest): (Option<(u32, u32)>, Option<i64>),
+    owner: Option<(u32, u32)>,
 ) -> Result<bool, String> {
-    let CopySource::Files { path, .. } = source else { return Ok(false) };
-    let found = find(files, path, None)?;
-    let [one] = found.as_slice() else { return Ok(false) };
     let is_usable = Arc::new(AtomicBool::new(true));
     let (mut edit, seen, prefix) =
-        (edit(step, false)?, Arc::clone(&is_usable), place.len() + usize::from(!place.is_empty()));
+        (edit(step, name)?, Arc::clone(&is_usable), place.len() + usize::from(!place.is_empty()));
     packer.edit(Box::new(move |entry: &mut Entry| {
         // Patterns are about the paths of the source.
         let whole = std::mem::take(&mut entry.path);
@@ -151,18 +168,20 @@ pub fn write_fresh(
         if let Some((user, group)) = owner {
             (entry.user, entry.group) = (user, group);
         }
-        if let Some(latest) = latest {
-            entry.modified = entry.modified.min((latest, 0));
-        }
         choice
     }));
-    one.pack(packer, place, name).map_err(|error| stack_faults::full_text(&error))?;
+    one.pack(packer, files, place, name)?;
     Ok(is_usable.load(Ordering::Relaxed))
 }
 
-fn edit(step: &CopyStep, for_digest: bool) -> Result<Edit, String> {
-    let ignore = Ignore::from_patterns(step.exclude.iter().map(String::as_str)).map_err(|error| error.to_string())?;
-    let (excludes, mode) = (!step.exclude.is_empty(), step.mode.clone());
+fn excluded(step: &CopyStep) -> Result<Ignore, String> {
+    Ignore::from_patterns(step.exclude.iter().map(String::as_str)).map_err(|error| error.to_string())
+}
+
+/// Applies `--chmod` and `--exclude`. The patterns are not about the new name of a file.
+fn edit(step: &CopyStep, name: Option<&str>) -> Result<Edit, String> {
+    let ignore = excluded(step)?;
+    let (excludes, mode) = (!step.exclude.is_empty() && name.is_none(), step.mode.clone());
     Ok(Box::new(move |entry: &mut Entry| {
         if excludes {
             match ignore.decide(String::from_utf8_lossy(&entry.path).trim_end_matches('/')) {
@@ -174,14 +193,12 @@ fn edit(step: &CopyStep, for_digest: bool) -> Result<Edit, String> {
         if let Some(mode) = mode.as_deref().filter(|_| entry.kind != Kind::Symlink) {
             entry.mode = changed(mode, entry.mode, entry.kind == Kind::Directory).unwrap_or(entry.mode);
         }
-        if for_digest {
-            entry.modified = (0, 0);
-        }
         Choice::Write
     }))
 }
 
 pub fn described(name: &str, size: u64, mode: u32) -> Entry {
+    let (seconds, nanoseconds) = disk_time();
     Entry {
         path: name.as_bytes().to_vec(),
         kind: Kind::File,
@@ -189,7 +206,7 @@ pub fn described(name: &str, size: u64, mode: u32) -> Entry {
         mode,
         user: 0,
         group: 0,
-        modified: (jiff::Timestamp::now().as_second(), 0),
+        modified: (seconds, u32::try_from(nanoseconds).unwrap_or_default()),
         device: (0, 0),
         size,
         segments: None,
@@ -206,59 +223,81 @@ fn is_archive(held: &OwnedFd) -> bool {
     reopened(held).ok().and_then(first).unwrap_or(false)
 }
 
-/// All directories below one, and itself.
-fn directories(files: Files<'_>, path: &str, all: &mut Vec<String>) {
-    all.push(path.to_owned());
-    for name in files.names(if path.is_empty() { "/" } else { path }).unwrap_or_default() {
-        let below = format!("{path}/{name}");
-        // A link could lead to a directory above.
-        if files.is_real_directory(&below) {
-            directories(files, &below, all);
-        }
+fn joined(directory: &[u8], name: &[u8]) -> Vec<u8> {
+    [directory, b"/", name].concat()
+}
+
+fn unreadable(path: &[u8], error: &io::Error) -> String {
+    let path = String::from_utf8_lossy(path);
+    match is_missing(error) {
+        true => format!("{path}: not found in the build context, stage or image, or excluded by .dockerignore"),
+        false => format!("cannot open {path}: {error}"),
     }
 }
 
+/// The names in a directory in order, and whether each is a directory and no link to one. Anything else has none.
+fn entries(files: Files<'_>, path: &[u8]) -> Result<Vec<(Vec<u8>, bool)>, String> {
+    let read = || {
+        let (held, mut all) = (files.open_bytes(path)?, Vec::new());
+        for entry in std::fs::read_dir(format!("/proc/self/fd/{}", held.as_raw_fd()))? {
+            let entry = entry?;
+            all.push((entry.file_name().into_vec(), entry.file_type()?.is_dir()));
+        }
+        all.sort();
+        Ok(all)
+    };
+    read().or_else(|error| if is_missing(&error) { Ok(Vec::new()) } else { Err(unreadable(path, &error)) })
+}
+
+/// All directories below one, and itself.
+fn directories(files: Files<'_>, path: &[u8], all: &mut Vec<Vec<u8>>) -> Result<(), String> {
+    all.push(path.to_owned());
+    let mut below = entries(files, path)?.into_iter().filter(|(_, is_directory)| *is_directory);
+    below.try_for_each(|(name, _)| directories(files, &joined(path, &name), all))
+}
+
 /// The files that a path with `*`, `?` and `[]` means. With `parents`, a pattern below the path, they keep their directories.
-fn find(files: Files<'_>, path: &str, parents: Option<&str>) -> Result<Vec<Found>, String> {
+fn find(files: Files<'_>, path: &str, parents: Option<&str>, unpack: bool) -> Result<Vec<Match>, String> {
     let base = path.trim_end_matches('/');
     let whole = parents.map_or_else(|| path.to_owned(), |pattern| format!("{base}/{pattern}"));
-    let path = whole.as_str();
-    let missing = || format!("{path}: not found in the build context, stage or image, or excluded by .dockerignore");
-    let is_pattern = |text: &str| text.contains(['*', '?', '[', '\\']);
-    let mut paths = vec![String::new()];
-    for part in path.split('/').filter(|part| !part.is_empty()) {
-        let mut next = Vec::new();
+    let (mut paths, mut has_wildcard) = (vec![Vec::new()], false);
+    for part in whole.split('/').filter(|part| !part.is_empty()) {
+        let (mut next, is_wildcard) = (Vec::new(), part.contains(['*', '?', '[', '\\']));
         for above in &paths {
             if part == "**" && parents.is_some() {
-                directories(files, above, &mut next);
-                continue;
+                directories(files, above, &mut next)?;
+            } else if is_wildcard {
+                // A wildcard may match nothing, but the directory before the first one must exist.
+                if !has_wildcard && parents.is_none() {
+                    files.open_bytes(above).map_err(|error| unreadable(above, &error))?;
+                }
+                let fitting = entries(files, above)?.into_iter().filter(|(name, _)| fits(part.as_bytes(), name));
+                next.extend(fitting.map(|(name, _)| joined(above, &name)));
+            } else {
+                next.push(joined(above, part.as_bytes()));
             }
-            if !is_pattern(part) {
-                next.push(format!("{above}/{part}"));
-                continue;
-            }
-            let names = files.names(if above.is_empty() { "/" } else { above }).unwrap_or_default();
-            let fitting = names.iter().filter(|name| fits(part.as_bytes(), name.as_bytes()));
-            next.extend(fitting.map(|name| format!("{above}/{name}")));
         }
-        paths = next;
+        (paths, has_wildcard) = (next, has_wildcard || is_wildcard);
     }
     let mut found = Vec::new();
-    for one in &paths {
-        let held = match files.open(if one.is_empty() { "/" } else { one }) {
-            Ok(held) => held,
+    for path in paths {
+        let held = match files.open_bytes(&path) {
             // A pattern goes on below files and links, too.
-            Err(error) if is_missing(&error) && is_pattern(path) => continue,
-            Err(error) if is_missing(&error) => return Err(missing()),
-            Err(error) => return Err(format!("cannot open {one}: {error}")),
+            Err(error) if is_missing(&error) && has_wildcard => continue,
+            held => held.map_err(|error| unreadable(&path, &error))?,
         };
         let name = match parents {
-            Some(_) => one.strip_prefix(base).unwrap_or(one).trim_start_matches('/').to_owned(),
-            None => one.rsplit('/').next().unwrap_or_default().to_owned(),
+            Some(_) => path.strip_prefix(base.as_bytes()).unwrap_or(&path).strip_prefix(b"/"),
+            None => path.rsplit(|byte| *byte == b'/').next(),
         };
-        let status = nix::sys::stat::fstat(&held).map_err(|error| format!("cannot examine {one}: {error}"))?;
-        let is_directory = status.st_mode & nix::libc::S_IFMT == nix::libc::S_IFDIR;
-        found.push(Found { held, name, is_directory });
+        let status = nix::sys::stat::fstat(&held).map_err(|error| unreadable(&path, &error.into()))?;
+        let form = match status.st_mode & nix::libc::S_IFMT {
+            _ if parents.is_some() => Form::Tree,
+            nix::libc::S_IFDIR => Form::Directory,
+            nix::libc::S_IFREG if unpack && is_archive(&held) => Form::Archive,
+            _ => Form::File,
+        };
+        found.push(Match { name: name.unwrap_or_default().to_vec(), path, form });
     }
     Ok(found)
 }

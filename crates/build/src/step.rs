@@ -1,256 +1,255 @@
 //! The result of a step: from a cache, or made.
+//!
+//! A key has the ids of the step's inputs, and not their files: a command can change a cache mount or nothing at all, and the steps
+//! after it must still run. So each run of a command has a new id.
 
 use std::sync::{Arc, PoisonError};
 
-use stack_dockerfile::{CopySource, CopyStep, Input, Mount, Node, Step};
+use stack_dockerfile::{CopySource, Input, Mount, Node, Step};
 use stack_images::steps::{NewStep, bare_configuration};
+use stack_images::{CommitError, Image, ImageStore};
 use stack_oci::Digest;
 
-use crate::cache::Hold;
+use crate::cache::Stored;
 use crate::error::BuildError;
 use crate::execute::{Job, Made, Place};
-use crate::sources::Shape;
+use crate::sources::{self, Shape};
 use crate::{StepEvent, copy, run};
 
-/// The result of a step, from the cache of this host, from one of another host, or made.
-pub async fn result(job: &Arc<Job>, index: usize, inputs: &[Arc<Made>]) -> Result<Made, BuildError> {
-    let places = inputs.iter().map(|made| made.place.clone()).collect();
-    let work = Work::new(job, index, places)?;
-    let cache = &job.builder.cache;
-    let (own, shapes) = work.key().await?;
-    let _turn = cache.turn(&own).await;
-    let made = 'made: {
-        if !work.node.ignore_cache {
-            if let Some(found) = cache.find(&own).await? {
-                job.tell(index, StepEvent::Cached).await;
-                break 'made Made::here(found);
-            }
-            // The base image is on this host anyway.
-            let is_base = matches!(work.node.step, Step::Image(_));
-            if let Some(known) = job.imported.find(&own).filter(|_| !is_base) {
-                job.tell(index, StepEvent::Cached).await;
-                break 'made Made::away(index, known.image.clone(), own.clone(), inputs);
-            }
-        }
-        Made::here(Work { places: ready(job, inputs).await?, ..work }.make(&own, shapes).await?)
-    };
-    if let Place::Image(image) = &made.place {
-        job.note(&own, image, &work.node.description);
-    }
-    Ok(made)
-}
-
-/// Makes a result that no host has any more. `key` stays its key.
-pub async fn again(
-    job: &Arc<Job>,
-    index: usize,
-    key: &Digest,
-    inputs: &[Arc<Made>],
-) -> Result<(Hold, Digest), BuildError> {
-    let work = Work::new(job, index, ready(job, inputs).await?)?;
-    let (_, shapes) = work.key().await?;
-    work.make(key, shapes).await
-}
-
-/// The files of all inputs, on this host.
-async fn ready(job: &Arc<Job>, inputs: &[Arc<Made>]) -> Result<Vec<Place>, BuildError> {
-    futures::future::try_join_all(inputs.iter().map(|made| made.ready(job))).await
-}
-
-/// A step and the files of its inputs.
-struct Work<'a> {
-    job: &'a Arc<Job>,
-    index: usize,
-    node: &'a Node,
-    places: Vec<Place>,
-}
+/// Part of each key. Raise it when the same input gives another result, so that no older result is found.
+const KEY_VERSION: u32 = 2;
 
 /// The key of a result: the digest of all that decides about it.
 pub fn key(parts: &[&str]) -> Digest {
-    let mut text = String::new();
+    let mut text = format!("v{KEY_VERSION} ");
     for part in parts {
         text.push_str(&format!("{}:{part}", part.len()));
     }
     Digest::of(text.as_bytes())
 }
 
-/// The time of all files, as a part of keys.
-pub fn epoch(job: &Job) -> String {
-    job.graph.source_date_epoch.map(|seconds| seconds.to_string()).unwrap_or_default()
+/// The result of a step, from the cache of this host, from one of another host, or made.
+pub async fn result(job: &Arc<Job>, index: usize, inputs: &[Arc<Made>]) -> Result<Made, BuildError> {
+    let mut work = Work::new(job, index, inputs).await?;
+    let own = work.key();
+    let _turn = job.builder.cache.turn(&own).await;
+    // The base image is on this host anyway.
+    let may_import = !work.node.ignore_cache && !matches!(work.node.step, Step::Image(_));
+    let made = if let Some(found) = work.find(&own).await? {
+        job.tell(index, StepEvent::Cached).await;
+        Made::here(found)
+    } else if let Some(known) = job.imported.find(&own).filter(|_| may_import) {
+        job.tell(index, StepEvent::Cached).await;
+        Made::away(index, known, own.clone(), inputs)
+    } else {
+        work.read_images().await?;
+        Made::here(work.by_content(&own).await?)
+    };
+    if let (Place::Image(image), Some(id)) = (&made.place, &made.id) {
+        job.note(&own, (image, id), &work.node.description);
+    }
+    Ok(made)
+}
+
+/// Makes a result that no host has any more, under a pin.
+pub async fn again(job: &Arc<Job>, index: usize, pin: &str, inputs: &[Arc<Made>]) -> Result<Digest, BuildError> {
+    let mut work = Work::new(job, index, inputs).await?;
+    work.read_images().await?;
+    work.make(pin).await
+}
+
+/// What a step reads beside its root file system: a source of a copy, or of a mount.
+pub struct Source {
+    pub place: Place,
+    pub shape: Shape,
+}
+
+/// A step and its inputs.
+struct Work<'a> {
+    job: &'a Arc<Job>,
+    index: usize,
+    node: &'a Node,
+    inputs: &'a [Arc<Made>],
+    /// For each source or mount: its input, and its files once they are read.
+    sources: Vec<(Option<Input>, Option<Source>)>,
 }
 
 impl<'a> Work<'a> {
-    fn new(job: &'a Arc<Job>, index: usize, places: Vec<Place>) -> Result<Self, BuildError> {
+    /// Reads the sources in contexts. Those in images may be on another host yet.
+    async fn new(job: &'a Arc<Job>, index: usize, inputs: &'a [Arc<Made>]) -> Result<Self, BuildError> {
         let node = job.graph.nodes.get(index).ok_or(BuildError::Interrupted)?;
-        Ok(Self { job, index, node, places })
+        let mut work = Self { job, index, node, inputs, sources: Vec::new() };
+        for (number, from) in source_inputs(&node.step).into_iter().enumerate() {
+            let source = if work.id(from).is_none() { work.read(number, from).await? } else { None };
+            work.sources.push((from, source));
+        }
+        Ok(work)
     }
 
-    fn place(&self, input: Option<Input>) -> Option<&Place> {
-        input.and_then(|input| self.places.get(input.0))
+    /// Reads the sources in stages and images.
+    async fn read_images(&mut self) -> Result<(), BuildError> {
+        futures::future::try_join_all(self.inputs.iter().map(|made| made.ready(self.job))).await?;
+        for (number, (from, source)) in std::mem::take(&mut self.sources).into_iter().enumerate() {
+            let source = if source.is_none() { self.read(number, from).await? } else { source };
+            self.sources.push((from, source));
+        }
+        Ok(())
     }
 
-    /// The image that a step changes. Without one, it is an image without files.
-    async fn root(&self, input: Option<Input>) -> Result<Digest, BuildError> {
-        match self.place(input) {
-            Some(Place::Image(image)) => Ok(image.clone()),
-            Some(Place::Context(_)) => Err(self.refused("files of a context cannot be a root file system")),
+    /// None for a mount without files, and for the layer of a link.
+    async fn read(&self, number: usize, from: Option<Input>) -> Result<Option<Source>, BuildError> {
+        let place = match self.input(from) {
+            Some(made) => made.ready(self.job).await?,
+            None => Place::Context(Arc::clone(&self.job.blank)),
+        };
+        let known = place.clone();
+        let shape = if let Step::Copy(step) = &self.node.step {
+            let (source, step) = (step.sources.get(number).ok_or(BuildError::Interrupted)?.clone(), step.clone());
+            copy::on_files(self.job, &place, move |files| sources::examine(files, &step, &source, known.digests()))
+                .await?
+        } else if let Step::Run(step) = &self.node.step
+            && let Some(Mount::Bind { source, .. } | Mount::Cache { source, from: Some(_), .. }) =
+                step.mounts.get(number)
+        {
+            let path = source.clone();
+            copy::on_files(self.job, &place, move |files| sources::examine_mount(files, &path, known.digests())).await?
+        } else {
+            return Ok(None);
+        };
+        let shape = shape.map_err(|problem| BuildError::Copy { line: self.node.span.line, problem })?;
+        Ok(Some(Source { place, shape }))
+    }
+
+    fn input(&self, input: Option<Input>) -> Option<&Arc<Made>> {
+        self.inputs.get(input?.0)
+    }
+
+    fn id(&self, input: Option<Input>) -> Option<&Digest> {
+        self.input(input)?.id.as_ref()
+    }
+
+    /// The key, with the content of the sources that are read, and the ids of the others.
+    fn key(&self) -> Digest {
+        let mut parts = vec![self.node.definition.as_str(), self.id(self.node.step.root()).map_or("", Digest::as_str)];
+        for (from, source) in &self.sources {
+            let content = source.as_ref().map(|source| &source.shape.digest);
+            parts.push(content.or(self.id(*from)).map_or("", Digest::as_str));
+        }
+        key(&parts)
+    }
+
+    async fn find(&self, key: &Digest) -> Result<Option<Stored>, BuildError> {
+        if self.node.ignore_cache {
+            return Ok(None);
+        }
+        Ok(self.job.builder.cache.find(key).await?.filter(|found| self.job.may_reuse(&found.image)))
+    }
+
+    /// The result for the key `own`. If changed stages or images have the same files for the step as before, it is the earlier one.
+    async fn by_content(&self, own: &Digest) -> Result<Stored, BuildError> {
+        let (job, content) = (self.job, self.key());
+        if content == *own {
+            return self.make_new(own, own).await;
+        }
+        let mut found = self.find(&content).await?;
+        if found.is_none()
+            && !self.node.ignore_cache
+            && let Some(known) = job.imported.find(&content)
+        {
+            let (hold, id) = (job.builder.cache.name(&content, &known.id), known.id.clone());
+            found = job.bring(self.index, (&content, &id), &hold.pin).await.map(|image| Stored { hold, image, id });
+        }
+        // The entry that a build without changes uses has the size of a new layer.
+        let (stored, alias) = match found {
+            Some(found) => {
+                job.tell(self.index, StepEvent::Cached).await;
+                (found, own)
+            }
+            None => (self.make_new(own, &content).await?, &content),
+        };
+        job.note(&content, (&stored.image, &stored.id), &self.node.description);
+        job.builder.engine.images().share_step(&stored.hold.pin, &job.builder.cache.name(alias, &stored.id).pin)?;
+        Ok(stored)
+    }
+
+    async fn make_new(&self, key: &Digest, content: &Digest) -> Result<Stored, BuildError> {
+        // The content decides about the result of all other steps, so all hosts have the same id for them.
+        let is_unique = self.node.ignore_cache || matches!(self.node.step, Step::Run(_));
+        let id = if is_unique { Digest::of(&rand::random::<[u8; 32]>()) } else { content.clone() };
+        let hold = self.job.builder.cache.name(key, &id);
+        Ok(Stored { image: self.make(&hold.pin).await?, hold, id })
+    }
+
+    /// The image of an input. Without one, it is an image without files.
+    async fn image(&self, input: Option<Input>) -> Result<Digest, BuildError> {
+        match self.input(input) {
+            Some(made) => made.ready(self.job).await?.image().cloned().ok_or(BuildError::Interrupted),
             None => empty(self.job).await,
         }
     }
 
-    fn refused(&self, what: &str) -> BuildError {
-        BuildError::NotSupported { line: self.node.span.line, what: what.to_owned() }
-    }
-
-    /// The key of the step, and its sources from contexts.
-    async fn key(&self) -> Result<(Digest, Vec<Option<Shape>>), BuildError> {
-        let mut shapes = Vec::new();
-        let content = match &self.node.step {
-            Step::Copy(step) => {
-                shapes = self.shapes(step, true).await?;
-                shapes.iter().flatten().map(|shape| shape.digest.to_string()).collect::<Vec<_>>().join(" ")
-            }
-            Step::Run(step) => self.bound(&step.mounts).await?,
-            Step::Image(_) | Step::Context { .. } | Step::Download(_) | Step::Git(_) => String::new(),
-            Step::Directory { .. } | Step::Link { .. } => String::new(),
-        };
-        let images: Vec<&str> = self.places.iter().filter_map(|place| place.image().map(Digest::as_str)).collect();
-        Ok((key(&[&self.node.definition, &images.join(" "), &content, &epoch(self.job)]), shapes))
-    }
-
     /// Makes the image of the step.
-    async fn make(&self, own: &Digest, shapes: Vec<Option<Shape>>) -> Result<(Hold, Digest), BuildError> {
-        let hold = self.job.builder.cache.name(own);
-        let keep = (hold.pin.clone(), self.node.description.clone());
-        let line = self.node.span.line;
-        let image = match &self.node.step {
-            Step::Image(source) => {
-                let digest = source.digest.clone().ok_or(BuildError::Interrupted)?;
-                compose(self.job, vec![digest], keep).await?
-            }
-            Step::Link { lower, upper } => {
-                compose(self.job, vec![self.root(*lower).await?, self.root(Some(*upper)).await?], keep).await?
-            }
+    async fn make(&self, pin: &str) -> Result<Digest, BuildError> {
+        let keep = (pin.to_owned(), self.node.description.clone());
+        let (job, line) = (self.job, self.node.span.line);
+        let sources: Vec<Option<&Source>> = self.sources.iter().map(|(_, source)| source.as_ref()).collect();
+        let parts = match &self.node.step {
+            Step::Image(source) => vec![source.digest.clone().ok_or(BuildError::Interrupted)?],
+            Step::Link { lower, upper } => vec![self.image(*lower).await?, self.image(Some(*upper)).await?],
             Step::Directory { root, path, owner } => {
-                let root = self.root(*root).await?;
-                copy::directory(self.job, &root, (path, owner.as_deref()), line, keep).await?
+                return copy::directory(job, &self.image(*root).await?, (path, owner.as_deref()), line, keep).await;
             }
             Step::Run(step) => {
-                let root = self.root(step.root).await?;
-                run::run(self.job, self.index, step, &root, &self.places, line, keep).await?
+                return run::run(job, self.index, step, &self.image(step.root).await?, &sources, line, keep).await;
             }
-            Step::Copy(step) => return self.copied(step, shapes, hold).await,
+            Step::Copy(step) => {
+                let sources: Vec<&Source> = sources.into_iter().flatten().collect();
+                return copy::copy(job, step, &self.image(step.root).await?, &sources, (self.index, line), keep).await;
+            }
             Step::Context { .. } | Step::Download(_) | Step::Git(_) => return Err(BuildError::Interrupted),
         };
-        Ok((hold, image))
+        let images = job.builder.engine.images().clone();
+        copy::blocking(move || Ok(compose(&images, &parts, &keep.0, &keep.1)?.digest)).await
     }
+}
 
-    /// What the sources are: only those from contexts, or all.
-    async fn shapes(&self, step: &CopyStep, only_contexts: bool) -> Result<Vec<Option<Shape>>, BuildError> {
-        let mut shapes = Vec::new();
-        for source in &step.sources {
-            let place = self.source(source).await?;
-            shapes.push(match place {
-                Place::Image(_) if only_contexts => None,
-                place => Some(copy::examine(self.job, &place, step, source, self.node.span.line).await?),
-            });
-        }
-        Ok(shapes)
-    }
-
-    async fn source(&self, source: &CopySource) -> Result<Place, BuildError> {
-        match source {
-            CopySource::Files { from, .. } => match self.place(*from) {
-                Some(place) => Ok(place.clone()),
-                None => Ok(Place::Image(empty(self.job).await?)),
-            },
-            // Its text is part of the definition.
-            CopySource::File(_) => Ok(Place::Context(Arc::clone(&self.job.blank))),
-        }
-    }
-
-    /// Copies files. If other stages or images have the same files as before, the earlier result is used.
-    async fn copied(
-        &self,
-        step: &CopyStep,
-        shapes: Vec<Option<Shape>>,
-        hold: Hold,
-    ) -> Result<(Hold, Digest), BuildError> {
-        let cache = &self.job.builder.cache;
-        let images = &self.job.builder.engine;
-        let root = self.root(step.root).await?;
-        let is_known = shapes.iter().all(Option::is_some);
-        let shapes = if is_known { shapes } else { self.shapes(step, false).await? };
-        let shapes: Vec<Shape> = shapes.into_iter().flatten().collect();
-        let content: Vec<&str> = shapes.iter().map(|shape| shape.digest.as_str()).collect();
-        let same = key(&["content", &self.node.definition, root.as_str(), &content.join(" "), &epoch(self.job)]);
-        if !is_known
-            && !self.node.ignore_cache
-            && let Some((found, image)) = cache.find(&same).await?
-        {
-            images.images().share_step(&found.pin, &hold.pin)?;
-            self.job.tell(self.index, StepEvent::Cached).await;
-            return Ok((hold, image));
-        }
-        if !is_known
-            && !self.node.ignore_cache
-            && let Some(image) = self.job.bring(self.index, &same, &hold.pin).await
-        {
-            self.job.tell(self.index, StepEvent::Cached).await;
-            self.job.note(&same, &image, &self.node.description);
-            return Ok((hold, image));
-        }
-        let mut places = Vec::new();
-        for (source, shape) in step.sources.iter().zip(shapes) {
-            places.push((self.source(source).await?, shape));
-        }
-        let keep = (hold.pin.clone(), self.node.description.clone());
-        let at = (self.index, self.node.span.line);
-        let image = copy::copy(self.job, step, &root, &places, at, keep).await?;
-        if !is_known {
-            images.images().share_step(&hold.pin, &cache.name(&same).pin)?;
-            self.job.note(&same, &image, &self.node.description);
-        }
-        Ok((hold, image))
-    }
-
-    /// The digests of files of the context that a command has as mounts.
-    async fn bound(&self, mounts: &[Mount]) -> Result<String, BuildError> {
-        let mut digests = String::new();
-        for mount in mounts {
-            let Mount::Bind { from, source, .. } = mount else { continue };
-            if let Some(place @ Place::Context(_)) = self.place(*from) {
-                let files = CopySource::Files { from: *from, path: source.clone(), keep_parents: None, unpack: false };
-                let shape = copy::examine(self.job, place, &copy::plain(), &files, self.node.span.line).await?;
-                digests.push_str(shape.digest.as_str());
-            }
-        }
-        Ok(digests)
+/// The input of each source or mount.
+fn source_inputs(step: &Step) -> Vec<Option<Input>> {
+    let of_source = |source: &CopySource| match source {
+        CopySource::Files { from, .. } => *from,
+        CopySource::File(_) => None,
+    };
+    let of_mount = |mount: &Mount| match mount {
+        Mount::Bind { from, .. } | Mount::Cache { from, .. } => *from,
+        Mount::Tmpfs { .. } | Mount::Secret { .. } | Mount::Ssh { .. } => None,
+    };
+    match step {
+        Step::Copy(step) => step.sources.iter().map(of_source).collect(),
+        Step::Run(step) => step.mounts.iter().map(of_mount).collect(),
+        Step::Link { upper, .. } => vec![Some(*upper)],
+        Step::Image(_) | Step::Context { .. } | Step::Download(_) | Step::Git(_) | Step::Directory { .. } => Vec::new(),
     }
 }
 
 /// An image without files.
-pub async fn empty(job: &Job) -> Result<Digest, BuildError> {
-    let own = key(&["empty"]);
-    let _turn = job.builder.cache.turn(&own).await;
-    let (hold, image) = match job.builder.cache.find(&own).await? {
-        Some(found) => found,
-        None => {
-            let hold = job.builder.cache.name(&own);
-            let image = compose(job, Vec::new(), (hold.pin.clone(), "FROM scratch".to_owned())).await?;
-            (hold, image)
-        }
-    };
+async fn empty(job: &Job) -> Result<Digest, BuildError> {
+    let make = |images: &ImageStore, pin: &str| compose(images, &[], pin, "FROM scratch");
+    let Stored { hold, image, .. } = job.builder.cache.find_or_make(&key(&["empty"]), make).await?;
     job.held.lock().unwrap_or_else(PoisonError::into_inner).push(hold);
     Ok(image)
 }
 
-/// An image with the layers of others.
-async fn compose(job: &Job, parts: Vec<Digest>, (pin, description): (String, String)) -> Result<Digest, BuildError> {
-    let images = job.builder.engine.images().clone();
-    let work = move || {
-        let configuration = &bare_configuration;
-        images.make_step(&NewStep { pin: &pin, description: &description, parts: &parts, configuration }, None)
-    };
-    Ok(tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)??.digest)
+/// An image with the layers of others. Blocking.
+fn compose(images: &ImageStore, parts: &[Digest], pin: &str, description: &str) -> Result<Image, CommitError> {
+    images.make_step(&NewStep { pin, description, parts, configuration: &bare_configuration }, None)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_key_is_one_of_the_first_version() {
+        assert_ne!(key(&["empty"]), Digest::of(b"5:empty"));
+    }
 }

@@ -179,11 +179,16 @@ fn named(name: &str, value: &str, places: &mut Places) -> Result<NamedContext, S
     if let Some(image) = value.strip_prefix("docker-image://") {
         return Ok(NamedContext::Image(image.to_owned()));
     }
+    if let Some(layout) = value.strip_prefix("oci-layout://") {
+        return Ok(NamedContext::Image(format!("{}{layout}", stack_build::OCI_LAYOUT)));
+    }
     if let Some(directory) = value.strip_prefix("local:") {
         places.named.insert(name.to_owned(), Place::Directory(directory.to_owned()));
         return Ok(NamedContext::Files);
     }
-    let text = format!("the context `{name}` is `{value}`: expected a directory or `docker-image://NAME`");
+    let text = format!(
+        "the context `{name}` is `{value}`: expected a directory, `docker-image://NAME` or `oci-layout://PATH`"
+    );
     Err(Status::unimplemented(text))
 }
 

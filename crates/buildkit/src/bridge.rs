@@ -24,7 +24,7 @@ use crate::attributes::{Attributes, Places};
 use crate::client::Remote;
 use crate::job::Job;
 use crate::outcome::Outcome;
-use crate::progress::Progress;
+use crate::progress::{DEFINITION, Progress, internal_vertex, unused};
 use crate::{Shared, asked, failure, linked};
 
 /// The header that names the build of a call.
@@ -136,10 +136,11 @@ pub async fn run(shared: &Shared, job: &Arc<Job>, attributes: Attributes) -> Res
         resources: attributes.resources,
         caches,
         privileged: job.wishes.privileged,
+        network: None,
     };
     let (built, failed_at) = drive(shared, Some(job), request).await;
-    for option in &job.wishes.caches.unused {
-        job.tell(crate::progress::unused(option)).await;
+    for text in &job.wishes.caches.unused {
+        job.tell(unused(&internal_vertex(DEFINITION), text)).await;
     }
     let built = built.map_err(|error| failure::of_build(&error, failed_at, remote.dockerfile()))?;
     let wanted = &attributes.attestations;

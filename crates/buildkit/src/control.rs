@@ -14,7 +14,7 @@ use bollard_buildkit_proto::moby::buildkit::v1::{
 use bollard_buildkit_proto::pb::Platform;
 use futures::stream::{self, BoxStream};
 use futures::{StreamExt as _, TryStreamExt as _};
-use stack_build::Cached;
+use stack_build::{CacheFilter, Cached};
 use tokio_util::io::{ReaderStream, StreamReader};
 use tonic::{Request, Response, Status, Streaming};
 
@@ -26,6 +26,10 @@ use crate::{Shared, caches, export, failure};
 
 /// The bytes of a message of a session within this connection.
 const BUFFER: usize = 64 << 10;
+/// buildx replaces `host-gateway` in `--add-host` by this label of the worker.
+const HOST_GATEWAY: &str = "org.mobyproject.buildkit.worker.moby.host-gateway-ip";
+const NO_HISTORY: &str =
+    "the host keeps no history of builds: record a build with `--progress=plain` and `--metadata-file`";
 
 /// The service.
 pub struct Service(pub Arc<Shared>);
@@ -81,7 +85,13 @@ impl Shared {
         let exporters = exporters(&request);
         let caches = caches::read(request.cache.clone().unwrap_or_default())?;
         let running = self.jobs.open(&request.r#ref, &request.session, Wishes { caches, privileged })?;
-        let references = if request.frontend.is_empty() {
+        let references = if request.frontend.is_empty() && request.definition.is_some() {
+            // An empty definition has no steps. Only a client without one runs the build itself and calls `Return`.
+            if !exporters.is_empty() {
+                return Err(failure::no_definitions());
+            }
+            Vec::new()
+        } else if request.frontend.is_empty() {
             running.job.returned().await?
         } else {
             let SolveRequest { frontend, frontend_attrs: attributes, frontend_inputs: inputs, .. } = request;
@@ -119,7 +129,7 @@ fn usage(step: &Cached) -> UsageRecord {
         last_used_at: Some(at),
         usage_count: 1,
         description: step.description.clone(),
-        record_type: "regular".to_owned(),
+        record_type: step.kind().to_owned(),
         ..UsageRecord::default()
     }
 }
@@ -140,24 +150,28 @@ impl Control for Service {
     type SessionStream = BoxStream<'static, Result<BytesMessage, Status>>;
     type ListenBuildHistoryStream = BoxStream<'static, Result<BuildHistoryEvent, Status>>;
 
-    async fn disk_usage(&self, _: Request<DiskUsageRequest>) -> Answer<DiskUsageResponse> {
+    async fn disk_usage(&self, request: Request<DiskUsageRequest>) -> Answer<DiskUsageResponse> {
+        let filter = CacheFilter::parse(&request.into_inner().filter).map_err(Status::invalid_argument)?;
         let cached = self.0.builder.cached().map_err(|error| failure::status(&error))?;
-        Ok(Response::new(DiskUsageResponse { record: cached.iter().map(usage).collect() }))
+        Ok(Response::new(DiskUsageResponse {
+            record: cached.iter().filter(|entry| filter.matches(entry)).map(usage).collect(),
+        }))
     }
 
     async fn prune(&self, request: Request<PruneRequest>) -> Answer<Self::PruneStream> {
-        let PruneRequest { keep_duration, reserved_space, max_used_space, filter, .. } = request.into_inner();
-        if filter.iter().any(|filter| !filter.is_empty()) {
-            return Err(Status::unimplemented("filters other than `until` are not supported"));
-        }
-        let keep = u64::try_from(reserved_space.max(max_used_space)).unwrap_or_default();
+        let PruneRequest { keep_duration, reserved_space, max_used_space, min_free_space, filter, .. } =
+            request.into_inner();
+        let filter = CacheFilter::parse(&filter).map_err(Status::invalid_argument)?;
+        let bytes = |number: i64| u64::try_from(number).unwrap_or_default();
+        let keep = self.0.builder.bytes_to_keep(bytes(reserved_space), bytes(max_used_space), bytes(min_free_space));
+        let keep = keep.await.map_err(|error| failure::status(&error))?;
         let age = u64::try_from(keep_duration / 1_000_000_000).unwrap_or_default();
         let before = (age > 0).then(|| {
             let now = u64::try_from(jiff::Timestamp::now().as_second()).unwrap_or_default();
             now.saturating_sub(age)
         });
         let cached = self.0.builder.cached().map_err(|error| failure::status(&error))?;
-        let pruned = self.0.builder.prune(keep, before).await.map_err(|error| failure::status(&error))?;
+        let pruned = self.0.builder.prune(keep, before, filter).await.map_err(|error| failure::status(&error))?;
         let removed: Vec<_> =
             cached.iter().filter(|step| pruned.names.contains(&step.name)).map(|step| Ok(usage(step))).collect();
         Ok(Response::new(stream::iter(removed).boxed()))
@@ -199,7 +213,9 @@ impl Control for Service {
     }
 
     async fn list_workers(&self, _: Request<ListWorkersRequest>) -> Answer<ListWorkersResponse> {
-        Ok(Response::new(ListWorkersResponse { record: vec![self.0.worker()] }))
+        let mut worker = self.0.worker();
+        worker.labels.extend(self.0.builder.host_gateway().await.map(|address| (HOST_GATEWAY.to_owned(), address)));
+        Ok(Response::new(ListWorkersResponse { record: vec![worker] }))
     }
 
     async fn info(&self, _: Request<InfoRequest>) -> Answer<InfoResponse> {
@@ -207,10 +223,10 @@ impl Control for Service {
     }
 
     async fn listen_build_history(&self, _: Request<BuildHistoryRequest>) -> Answer<Self::ListenBuildHistoryStream> {
-        Err(Status::unimplemented("the host keeps no history of builds"))
+        Err(Status::unimplemented(NO_HISTORY))
     }
 
     async fn update_build_history(&self, _: Request<UpdateBuildHistoryRequest>) -> Answer<UpdateBuildHistoryResponse> {
-        Err(Status::unimplemented("the host keeps no history of builds"))
+        Err(Status::unimplemented(NO_HISTORY))
     }
 }

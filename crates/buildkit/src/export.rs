@@ -1,6 +1,6 @@
 //! Results of a build: an image of the host, an archive, or files of the client.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use base64::Engine as _;
@@ -8,15 +8,20 @@ use base64::engine::general_purpose::STANDARD;
 use bollard_buildkit_proto::moby::buildkit::v1::{Exporter, StatusResponse, Vertex, VertexStatus};
 use serde_json::json;
 use stack_build::{BuildError, Built};
-use stack_images::{Bundle, Image, Reference};
+use stack_images::{Bundle, CommitError, Image, ImageStore, Reference};
 use stack_oci::Digest;
-use stack_oci::document::{OCI_INDEX, OCI_MANIFEST};
+use stack_oci::document::{MANIFEST_LIMIT, OCI_INDEX, OCI_MANIFEST};
 use tonic::Status;
 
 use crate::job::Job;
 use crate::outcome::Outcome;
-use crate::progress::{internal_vertex, stamp};
-use crate::{Shared, failure, send};
+use crate::output_options::{Exported, OutputOptions};
+use crate::progress::{internal_vertex, stamp, unused};
+use crate::session::Session;
+use crate::{Shared, content, failure, send};
+
+/// The client's name for the directory of an output with `tar=false`.
+const LAYOUT_STORE: &str = "export";
 
 /// Makes all results that a client asked for, and the answer to it.
 pub async fn export(
@@ -26,7 +31,7 @@ pub async fn export(
     exporters: &[Exporter],
 ) -> Result<HashMap<String, String>, Status> {
     let image = &outcome.built.image;
-    let mut answer = described(&image.digest, 0, OCI_MANIFEST);
+    let mut answer = described_image(shared, image);
     answer.insert("containerimage.config.digest".to_owned(), image.id.to_string());
     for (output, exporter) in exporters.iter().enumerate() {
         let title = match exporter.r#type.as_str() {
@@ -91,6 +96,11 @@ fn described(digest: &Digest, size: u64, media_type: &str) -> HashMap<String, St
     ])
 }
 
+fn described_image(shared: &Shared, image: &Image) -> HashMap<String, String> {
+    let size = shared.builder.engine().images().blob_bytes(&image.digest).unwrap_or_default();
+    described(&image.digest, size, OCI_MANIFEST)
+}
+
 /// Tells about a part of an output that is done.
 async fn done(job: &Job, vertex: &str, text: String) {
     let now = Some(stamp(jiff::Timestamp::now()));
@@ -112,7 +122,20 @@ async fn one(
     (output, exporter): (usize, &Exporter),
     vertex: &str,
 ) -> Result<HashMap<String, String>, BuildError> {
-    let (names, kind, built) = (names(exporter)?, exporter.r#type.as_str(), &outcome.built);
+    let (names, kind) = (names(exporter)?, exporter.r#type.as_str());
+    let exported = Exported {
+        platforms: outcome.built.platforms.len(),
+        has_index: outcome.needs_index(),
+        source_date_epoch: outcome.built.graph.source_date_epoch,
+    };
+    let options =
+        OutputOptions::read(kind, &exporter.attrs, exported).map_err(|problem| BuildError::Client { problem })?;
+    for warning in &options.warnings {
+        job.tell(unused(vertex, warning)).await;
+    }
+    let reformatted = outcome.reformat(&shared.builder, &options).await?;
+    let outcome = reformatted.as_ref().unwrap_or(outcome);
+    let built = &outcome.built;
     let written: Vec<String> = names.iter().map(Reference::to_string).collect();
     let mut answer = HashMap::new();
     if !names.is_empty() {
@@ -120,16 +143,21 @@ async fn one(
     }
     let builder = &shared.builder;
     let bundle = match kind {
-        "moby" | "image" | "oci" if outcome.needs_index() => Some(outcome.bundle(builder, &names).await?),
+        "moby" | "image" | "oci" if outcome.needs_index() => Some(outcome.bundle(builder, &names, &options).await?),
         _ => None,
     };
     if let Some(bundle) = &bundle {
         answer.extend(described(&bundle.digest, bundle.size(), OCI_INDEX));
+    } else if !matches!(kind, "local" | "tar") {
+        answer.extend(described_image(shared, &built.image));
     }
     if matches!(kind, "moby" | "image") {
-        publish(shared, job, built, &names, vertex).await?;
-        if exporter.attrs.get("push").is_some_and(|push| push == "true" || push == "1") {
-            push(shared, job, &names, bundle.as_ref(), vertex).await?;
+        publish(shared, job, built, if options.push_by_digest { &[] } else { &names }, vertex).await?;
+        if options.push {
+            let digest = bundle.as_ref().map_or(&built.image.digest, |bundle| &bundle.digest);
+            let place = |name: &Reference| if options.push_by_digest { name.only(digest) } else { name.clone() };
+            let names: Vec<Reference> = names.iter().map(place).collect();
+            push(shared, job, &names, (&built.image, bundle.as_ref()), vertex).await?;
         }
         return Ok(answer);
     }
@@ -152,19 +180,49 @@ async fn one(
             };
             send::file(&session, output, write).await?;
         }
+        (_, None) if built.platforms.len() > 1 => {
+            let problem = "an archive for `docker load` has one platform: use `type=oci`".to_owned();
+            return Err(BuildError::Client { problem });
+        }
+        (_, bundle) if options.is_directory => {
+            write_layout(builder.engine().images(), &session, &built.image, bundle.as_ref()).await?;
+        }
         (_, Some(bundle)) => {
             send::file(&session, output, move |writer| bundle.write(&names, writer).map_err(save_failed)).await?;
         }
         (_, None) => {
-            if built.platforms.len() > 1 {
-                let problem = "an archive for `docker load` has one platform: use `type=oci`".to_owned();
-                return Err(BuildError::Client { problem });
-            }
             let saving = builder.save(built, &names).map_err(save_failed)?;
             send::file(&session, output, move |writer| saving.write(writer).map_err(save_failed)).await?;
         }
     }
     Ok(answer)
+}
+
+/// The configuration and the layers of an image.
+fn blobs(images: &ImageStore, image: &Image) -> Result<BTreeSet<Digest>, CommitError> {
+    Ok(images.step_layers(&image.digest)?.into_iter().map(|layer| layer.blob).chain([image.id.clone()]).collect())
+}
+
+/// Sends the blobs of an OCI image layout. The client writes `index.json`.
+async fn write_layout(
+    images: &ImageStore,
+    session: &Session,
+    image: &Image,
+    bundle: Option<&Bundle>,
+) -> Result<(), BuildError> {
+    let (mut all, mut lease) = (blobs(images, image)?, images.lease_blobs());
+    all.insert(image.digest.clone());
+    if let Some(bundle) = bundle {
+        all.extend(bundle.blobs().cloned());
+        for (digest, text) in bundle.documents() {
+            lease.add(digest);
+            all.insert(images.put_blob(text).map_err(CommitError::from)?);
+        }
+    }
+    for blob in &all {
+        content::write(session, LAYOUT_STORE, blob, images.open_blob(blob).map_err(CommitError::from)?).await?;
+    }
+    Ok(())
 }
 
 fn names(exporter: &Exporter) -> Result<Vec<Reference>, BuildError> {
@@ -180,7 +238,7 @@ async fn push(
     shared: &Shared,
     job: &Job,
     names: &[Reference],
-    bundle: Option<&Bundle>,
+    (image, bundle): (&Image, Option<&Bundle>),
     vertex: &str,
 ) -> Result<(), BuildError> {
     let session = shared.sessions.get(&job.session).await;
@@ -191,9 +249,14 @@ async fn push(
             None => None,
         };
         let credentials = credentials.as_ref();
+        let images = shared.builder.engine().images();
         let pushed = match bundle {
             Some(bundle) => bundle.push(name, credentials).await,
-            None => shared.builder.engine().images().push(name, false, credentials, &|_| {}).await.map(drop),
+            None if name.digest().is_some() => {
+                let text = images.read_blob(&image.digest, MANIFEST_LIMIT).map_err(CommitError::from)?;
+                images.push_manifest(name, credentials, &blobs(images, image)?, (OCI_MANIFEST, &text)).await
+            }
+            None => images.push(name, false, credentials, &|_| {}).await.map(drop),
         };
         pushed.map_err(|error| BuildError::Client {
             problem: format!("{name} cannot be pushed: {}", stack_faults::full_text(&error)),

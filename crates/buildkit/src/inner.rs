@@ -74,6 +74,7 @@ pub async fn build(
         resources: Resources::default(),
         caches: Caches::default(),
         privileged: false,
+        network: None,
     };
     bridge::drive(shared, job, request).await.0
 }

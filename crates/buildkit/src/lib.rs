@@ -21,6 +21,7 @@ mod job;
 mod linked;
 mod lint;
 mod outcome;
+mod output_options;
 mod progress;
 mod receive;
 mod send;

@@ -13,6 +13,7 @@ use crate::attributes::Places;
 use crate::bridge;
 use crate::inner::{self, Inner};
 use crate::job::Job;
+use crate::output_options::OutputOptions;
 
 /// The result of a build.
 pub struct Outcome {
@@ -31,15 +32,32 @@ impl Outcome {
         self.built.platforms.len() > 1 || self.has_predicates()
     }
 
+    /// The same with the manifests that an output asks for. None if it has them.
+    pub async fn reformat(&self, builder: &Builder, options: &OutputOptions) -> Result<Option<Self>, BuildError> {
+        if !options.changes_manifests() {
+            return Ok(None);
+        }
+        let results = self.built.graph.results.iter();
+        let formats =
+            results.map(|one| options.format(&one.platform, one.configuration.rootfs.diff_ids.len())).collect();
+        Ok(Some(Self { built: builder.reformat(&self.built, formats).await?, predicates: self.predicates.clone() }))
+    }
+
     /// An index of all images and statements.
-    pub async fn bundle(&self, builder: &Builder, names: &[Reference]) -> Result<Bundle, BuildError> {
+    pub async fn bundle(
+        &self,
+        builder: &Builder,
+        names: &[Reference],
+        options: &OutputOptions,
+    ) -> Result<Bundle, BuildError> {
         let images = self.built.platforms.iter().zip(&self.predicates).map(|(image, predicates)| Bundled {
             platform: image.platform.clone(),
             image: image.image.digest.clone(),
             statements: predicates.iter().map(|predicate| predicate.about(image, names)).collect(),
         });
         let (store, images) = (builder.engine().images().clone(), images.collect::<Vec<_>>());
-        let bundle = tokio::task::spawn_blocking(move || store.bundle(&images)).await;
+        let annotations = options.index_annotations.clone();
+        let bundle = tokio::task::spawn_blocking(move || store.annotated_bundle(&images, &annotations)).await;
         Ok(bundle.map_err(|_| BuildError::Interrupted)??)
     }
 

@@ -51,10 +51,8 @@ pub fn warning(warning: WarnRequest) -> StatusResponse {
 }
 
 /// A warning about an option without an effect.
-pub fn unused(option: &str) -> StatusResponse {
-    let text = format!("`{option}` has no effect: use `type=registry`, `local` or `inline`");
-    let vertex = internal_vertex(DEFINITION);
-    let warning = VertexWarning { vertex, level: 1, short: text.into_bytes(), ..VertexWarning::default() };
+pub fn unused(vertex: &str, text: &str) -> StatusResponse {
+    let warning = VertexWarning { vertex: vertex.to_owned(), level: 1, short: text.into(), ..VertexWarning::default() };
     StatusResponse { warnings: vec![warning], ..StatusResponse::default() }
 }
 
@@ -80,6 +78,7 @@ impl Progress {
                 let digest = internal_vertex(&title);
                 Some(of_step(Vertex { digest, name: title, started: at, completed: at, error, ..Vertex::default() }))
             }
+            Event::Unused { text } => Some(unused(&internal_vertex(DEFINITION), &text)),
             Event::Warnings { file, text, warnings } => {
                 let info = SourceInfo { filename: file, data: text, ..SourceInfo::default() };
                 let position =
@@ -116,8 +115,9 @@ impl Progress {
                 return None;
             }
             StepEvent::Running { .. } => return None,
-            StepEvent::Output { bytes } => {
-                let log = VertexLog { vertex: id.to_string(), timestamp: Some(at), stream: 1, msg: bytes };
+            StepEvent::Output { bytes, is_stderr } => {
+                let stream = if is_stderr { 2 } else { 1 };
+                let log = VertexLog { vertex: id.to_string(), timestamp: Some(at), stream, msg: bytes };
                 return Some(StatusResponse { logs: vec![log], ..StatusResponse::default() });
             }
             StepEvent::Done { .. } => step.completed = Some(at),

@@ -90,7 +90,7 @@ pub async fn directory(session: &Session, output: usize, builder: &Builder, buil
         Ok::<_, Status>(())
     };
     let reading = builder.with_files(&built.image.digest, move |files| {
-        let mut sender = Sender { files, packets: sender, paths: HashMap::new(), next: 0 };
+        let mut sender = Sender { files, packets: sender, paths: HashMap::new(), linked: HashMap::new(), next: 0 };
         sender.describe("")?;
         sender.send(Packet { r#type: PacketType::PacketStat as i32, ..Packet::default() })?;
         while let Some(packet) = asking.blocking_recv() {
@@ -119,6 +119,8 @@ struct Sender<'a> {
     packets: mpsc::Sender<Packet>,
     /// Files by the numbers of their descriptions.
     paths: HashMap<u32, String>,
+    /// The first paths of files with hard links, by device and inode.
+    linked: HashMap<(u64, u64), String>,
     next: u32,
 }
 
@@ -133,7 +135,7 @@ impl Sender<'_> {
         let opened = self.files.open(place)?;
         for name in self.files.names(place)? {
             let path = if directory.is_empty() { name.clone() } else { format!("{directory}/{name}") };
-            let Some(stat) = stat(&opened, &name, &path)? else { continue };
+            let Some(stat) = stat(&opened, &name, &path, &mut self.linked)? else { continue };
             let is_file = stat.mode & !0o777 & !(1 << 23 | 1 << 22 | 1 << 20) == 0;
             let is_directory = stat.mode & 1 << 31 != 0;
             self.send(Packet { r#type: PacketType::PacketStat as i32, stat: Some(stat), ..Packet::default() })?;
@@ -165,11 +167,23 @@ impl Sender<'_> {
 }
 
 /// A description with the mode as Go has it. None for devices, pipes and sockets.
-fn stat(directory: &OwnedFd, name: &str, path: &str) -> io::Result<Option<Stat>> {
+fn stat(
+    directory: &OwnedFd,
+    name: &str,
+    path: &str,
+    linked: &mut HashMap<(u64, u64), String>,
+) -> io::Result<Option<Stat>> {
     let found = fstatat(directory, name, AtFlags::AT_SYMLINK_NOFOLLOW)?;
     let mut linkname = String::new();
     let kind = match SFlag::from_bits_truncate(found.st_mode & SFlag::S_IFMT.bits()) {
         SFlag::S_IFDIR => 1 << 31,
+        SFlag::S_IFREG if found.st_nlink > 1 => {
+            let first = linked.entry((found.st_dev, found.st_ino)).or_insert_with(|| path.to_owned());
+            if first != path {
+                linkname.clone_from(first);
+            }
+            0
+        }
         SFlag::S_IFREG => 0,
         SFlag::S_IFLNK => {
             linkname = readlinkat(directory, name)?.to_string_lossy().into_owned();

@@ -1,6 +1,6 @@
 //! The files of a build context: their list, and the content that a host lacks.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, Metadata};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Read, Write as _};
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _, OpenOptionsExt as _};
@@ -41,8 +41,9 @@ fn fail(action: &str, path: &Path, error: &io::Error) -> Failure {
 }
 
 impl FileList {
-    /// Lists a directory without what `ignore` excludes. Symbolic links stay links.
-    pub fn new(root: &Path, ignore: Option<&Ignore>) -> Result<Self, Failure> {
+    /// Lists a directory without what `ignore` excludes. Symbolic links stay links. Without `hard_links`, for older hosts, each name
+    /// of a file is a copy.
+    pub fn new(root: &Path, ignore: Option<&Ignore>, hard_links: bool) -> Result<Self, Failure> {
         let make = || unnamed_file().and_then(|lines| Ok((lines.try_clone()?, lines)));
         let (copy, lines) = make().map_err(|error| fail("make a temporary file in", &std::env::temp_dir(), &error))?;
         let mut walk = Walk {
@@ -53,6 +54,7 @@ impl FileList {
             open: Vec::new(),
             count: 0,
             left_out: Vec::new(),
+            linked: hard_links.then(HashMap::new),
             buffer: vec![0; PIECE],
         };
         walk.directory("")?;
@@ -142,6 +144,8 @@ struct Walk<'a> {
     open: Vec<Listed>,
     count: u64,
     left_out: Vec<String>,
+    /// What further names of files are listed as, by device and inode.
+    linked: Option<HashMap<(u64, u64), ListedKind>>,
     buffer: Vec<u8>,
 }
 
@@ -225,6 +229,10 @@ impl Walk<'_> {
             self.left_out.push(format!("{path} ({what})"));
             return Ok(None);
         }
+        let inode = (status.dev(), status.ino());
+        if let Some(link) = self.linked.as_ref().and_then(|linked| linked.get(&inode)) {
+            return Ok(Some(link.clone()));
+        }
         let mut hash = || {
             let (mut file, mut hasher) = (opened(place)?, Hasher::new());
             loop {
@@ -238,7 +246,11 @@ impl Walk<'_> {
         };
         let hasher = hash().map_err(|error: io::Error| fail("read", place, &error))?;
         let bytes = hasher.bytes();
-        Ok(Some(ListedKind::File { digest: hasher.finish(), bytes }))
+        let digest = hasher.finish();
+        if let Some(linked) = self.linked.as_mut().filter(|_| status.nlink() > 1) {
+            linked.insert(inode, ListedKind::HardLink { target: path.to_owned(), digest: digest.clone() });
+        }
+        Ok(Some(ListedKind::File { digest, bytes }))
     }
 }
 
@@ -255,7 +267,7 @@ mod tests {
 
     fn listed(root: &Path, ignore: &str) -> Vec<String> {
         let ignore = Ignore::parse(ignore.as_bytes()).expect("patterns");
-        let list = FileList::new(root, Some(&ignore)).expect("a list");
+        let list = FileList::new(root, Some(&ignore), true).expect("a list");
         let mut text = String::new();
         list.lines().expect("open").read_to_string(&mut text).expect("read");
         let lines = text.lines().map(|line| Listed::read(line.as_bytes()).expect("a line"));
@@ -282,7 +294,7 @@ mod tests {
         std::os::unix::fs::symlink("/etc", root.path().join("outside")).expect("a link");
         std::os::unix::fs::symlink("nowhere", root.path().join("broken")).expect("a link");
         let _socket = std::os::unix::net::UnixListener::bind(root.path().join("socket")).expect("a socket");
-        let list = FileList::new(root.path(), None).expect("a list");
+        let list = FileList::new(root.path(), None, true).expect("a list");
         assert_eq!(list.left_out, ["socket (socket)"]);
         assert_eq!(listed(root.path(), ""), ["broken", "outside"]);
     }
@@ -294,7 +306,7 @@ mod tests {
         for (name, text) in [("a", "one"), ("b", "two"), ("c", "one"), ("d", large.as_str()), ("e", "")] {
             std::fs::write(root.path().join(name), text).expect("written");
         }
-        let list = FileList::new(root.path(), None).expect("a list");
+        let list = FileList::new(root.path(), None, true).expect("a list");
         // It becomes shorter after the list.
         std::fs::write(root.path().join("b"), "t").expect("written");
         let missing = ["one", "two", &large, ""].map(|text| Digest::of(text.as_bytes()));

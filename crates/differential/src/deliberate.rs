@@ -12,7 +12,13 @@ struct Deliberate {
 
 const LIST: &[Deliberate] = &[
     // Builds. Their keys begin with `build.`, `image.`, `file.`, `run.` and `loaded.`.
-
+    // The grammar avoids one: `COPY --link` into an existing directory. We link, as Docker with the containerd store does; the
+    // reference has overlay2, which ignores the flag.
+    Deliberate {
+        keys: &["image.history"],
+        when: |found, _| found.ours.contains("HEALTHCHECK {Test:") && found.docker.contains("HEALTHCHECK &{"),
+        reason: "the history of HEALTHCHECK has the text of newer BuildKit; 0.25 prints the retries as a control character",
+    },
     // End of builds.
 
     // Containers.

@@ -2,6 +2,7 @@
 
 use crate::check::Checks;
 use crate::error::ParseError;
+use crate::options::Options;
 use crate::position::{Located, Span, number};
 
 /// The directives of a Dockerfile.
@@ -51,6 +52,17 @@ pub(crate) fn directives(text: &str) -> Result<Directives, Located<ParseError>> 
         found.lines = index + 1;
     }
     Ok(found)
+}
+
+/// The frontend that `BUILDKIT_SYNTAX` or `# syntax=` asks for, unless it is Docker's, from any registry.
+#[must_use]
+pub fn other_frontend(text: &str, options: &Options) -> Option<String> {
+    let given = options.arguments.get("BUILDKIT_SYNTAX").filter(|name| !name.is_empty()).cloned();
+    let frontend = given.or_else(|| directives(text).ok()?.syntax)?;
+    let image = frontend.split_whitespace().next()?;
+    let name = image.parse::<stack_oci::Reference>().map(|reference| reference.name()).unwrap_or_default();
+    let is_dockers = ["/docker/dockerfile", "/docker/dockerfile-upstream"].iter().any(|end| name.ends_with(end));
+    (!is_dockers && image != "dockerfile.v0").then(|| image.to_owned())
 }
 
 /// `# name=value`.

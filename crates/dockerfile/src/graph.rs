@@ -31,7 +31,7 @@ pub struct Graph {
     /// `HTTP_PROXY=…` and the like, in upper and lower case, for each `RUN`. They belong to no key and no image.
     #[serde(skip)]
     pub proxy: Vec<String>,
-    /// The time of all files and of the image, in seconds since 1970.
+    /// The time of the image, and the latest of files in its new layers, in seconds since 1970.
     pub source_date_epoch: Option<i64>,
     /// Findings of the checks, in the order of the Dockerfile.
     pub warnings: Vec<Warning>,
@@ -107,6 +107,34 @@ pub enum Step {
         /// The layer.
         upper: Input,
     },
+}
+
+impl Step {
+    /// The file system that it changes.
+    #[must_use]
+    pub fn root(&self) -> Option<Input> {
+        match self {
+            Self::Run(step) => step.root,
+            Self::Copy(CopyStep { root, .. }) | Self::Directory { root, .. } | Self::Link { lower: root, .. } => *root,
+            Self::Image(_) | Self::Context { .. } | Self::Download(_) | Self::Git(_) => None,
+        }
+    }
+
+    /// Whether it fetches files that no checksum or commit pins.
+    #[must_use]
+    pub fn is_unpinned_download(&self) -> bool {
+        let is_commit = |text: &str| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        match self {
+            Self::Download(download) => download.checksum.is_none(),
+            Self::Git(git) => git.checksum.is_none() && !git.reference.as_deref().is_some_and(is_commit),
+            Self::Image(_)
+            | Self::Context { .. }
+            | Self::Run(_)
+            | Self::Copy(_)
+            | Self::Directory { .. }
+            | Self::Link { .. } => false,
+        }
+    }
 }
 
 /// An image.

@@ -48,7 +48,7 @@ mod text;
 mod words;
 
 pub use check::{Checks, Rule, Warning};
-pub use directive::Directives;
+pub use directive::{Directives, other_frontend};
 pub use error::{Limit, ParseError};
 pub use expand::ExpandError;
 pub use graph::{
@@ -64,7 +64,9 @@ pub use listing::{LISTED_LIMIT, Listed, ListedError, ListedKind, ListingDigest};
 pub use mount::{MountError, Sharing};
 pub use options::{BaseImage, ImageRequest, Images, MissingImage, NamedContext, NoCache, Options};
 pub use parse::Dockerfile;
-pub use plan::{Needed, Outline, Parameter, Plan, PlanError, Report, check, is_url, outline, plan, repository};
+pub use plan::{
+    Needed, Outline, Parameter, Plan, PlanError, Report, base_tags, check, is_url, outline, plan, repository,
+};
 pub use platform::{ParsePlatformError, parse_platform};
 pub use position::{Located, Span};
 pub use text::decode;

@@ -34,6 +34,13 @@ pub enum ListedKind {
         /// Its size.
         bytes: u64,
     },
+    /// Another name of an earlier file of the list. Hosts read it from protocol 8.
+    HardLink {
+        /// The path of that file.
+        target: String,
+        /// The digest of its content, so that the link is made again with the file.
+        digest: Digest,
+    },
     /// A symbolic link, which is never followed.
     Link {
         /// Its target, as it is.
@@ -60,10 +67,12 @@ impl Listed {
     pub fn read(line: &[u8]) -> Result<Self, ListedError> {
         let listed: Self = serde_json::from_slice(line).map_err(|error| ListedError::Form(error.to_string()))?;
         let is_part = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
-        if listed.path.split('/').all(is_part) {
-            return Ok(listed);
+        let target = if let ListedKind::HardLink { target, .. } = &listed.kind { Some(target) } else { None };
+        let outside = target.into_iter().chain([&listed.path]).find(|path| !path.split('/').all(is_part));
+        match outside {
+            Some(path) => Err(ListedError::Path(path.chars().take(200).collect())),
+            None => Ok(listed),
         }
-        Err(ListedError::Path(listed.path.chars().take(200).collect()))
     }
 
     /// The line, with its end.
@@ -117,6 +126,8 @@ mod tests {
         for path in ["", "/etc/passwd", "../x", "a/../../x", "a//b", "a/", "./a", "a\0b"] {
             assert_eq!(Listed::read(&listed(path).line()), Err(ListedError::Path(path.to_owned())), "{path:?}");
         }
+        let kind = ListedKind::HardLink { target: "../x".to_owned(), digest: Digest::of(b"x") };
+        assert_eq!(Listed::read(&Listed { kind, ..listed("a") }.line()), Err(ListedError::Path("../x".to_owned())));
         assert!(matches!(Listed::read(b"{}"), Err(ListedError::Form(_))));
     }
 

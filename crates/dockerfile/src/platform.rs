@@ -2,6 +2,12 @@
 
 use stack_oci::Platform;
 
+/// The architectures that are a platform without an operating system before them.
+const ARCHITECTURES: [&str; 14] = [
+    "386", "amd64", "arm", "arm64", "loong64", "mips", "mips64", "mips64le", "mipsle", "ppc64", "ppc64le", "riscv64",
+    "s390x", "wasm",
+];
+
 /// Why a text is no platform.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is no platform; one is `linux/amd64`, `linux/arm64` or `linux/arm/v7`")]
@@ -34,7 +40,9 @@ pub fn parse_platform(text: &str, default: &Platform) -> Result<Platform, ParseP
         [os @ ("linux" | "windows" | "darwin" | "macos" | "freebsd")] => {
             made(os, &default.architecture, default.variant.as_deref())
         }
-        [architecture] => made("linux", architecture, None),
+        [architecture] => Some(normal(made("linux", architecture, None)))
+            .filter(|platform| ARCHITECTURES.contains(&platform.architecture.as_str()))
+            .ok_or_else(error)?,
         [os, architecture] => made(os, architecture, None),
         [os, architecture, variant] => made(os, architecture, Some(variant)),
         _ => return Err(error()),

@@ -16,6 +16,7 @@ use super::push::PushError;
 use super::registry::Credentials;
 use super::save::{SaveError, directory, document, header};
 use super::selection::SelectError;
+use super::step_format::Annotated;
 use super::store::{GetError, ImageStore};
 use crate::content::Lease;
 
@@ -71,6 +72,18 @@ impl ImageStore {
     /// # Errors
     /// If an image is missing or damaged, or the disk refuses.
     pub fn bundle(&self, images: &[Bundled]) -> Result<Bundle, CommitError> {
+        self.annotated_bundle(images, &BTreeMap::new())
+    }
+
+    /// The same with annotations of the index. Blocking.
+    ///
+    /// # Errors
+    /// If an image is missing or damaged, or the disk refuses.
+    pub fn annotated_bundle(
+        &self,
+        images: &[Bundled],
+        annotations: &BTreeMap<String, String>,
+    ) -> Result<Bundle, CommitError> {
         let mut lease = self.lease_blobs();
         let (mut manifests, mut descriptors, mut attestations) = (Vec::new(), Vec::new(), Vec::new());
         for Bundled { platform, image, statements } in images {
@@ -94,7 +107,8 @@ impl ImageStore {
             manifests.push(part);
         }
         let index = Index { schema_version: 2, media_type: Some(OCI_INDEX.to_owned()), manifests: descriptors };
-        let index = serde_json::to_vec(&index).map_err(malformed(&Digest::of(b"")))?;
+        let index =
+            serde_json::to_vec(&Annotated { document: &index, annotations }).map_err(malformed(&Digest::of(b"")))?;
         Ok(Bundle { store: self.clone(), digest: Digest::of(&index), index, manifests, lease })
     }
 
@@ -154,6 +168,11 @@ impl Bundle {
     pub fn documents(&self) -> impl Iterator<Item = (&Digest, &[u8])> {
         let manifests = self.manifests.iter().map(|part| (&part.digest, part.text.as_slice()));
         manifests.chain([(&self.digest, self.index.as_slice())])
+    }
+
+    /// The manifests and all blobs that they name.
+    pub fn blobs(&self) -> impl Iterator<Item = &Digest> {
+        self.manifests.iter().flat_map(|part| part.blobs.iter().chain([&part.digest]))
     }
 
     /// Pushes all images, and then the index under the name.

@@ -30,6 +30,7 @@ mod save;
 pub mod selection;
 pub mod signatures;
 pub mod snapshot;
+mod step_format;
 mod step_layers;
 pub mod steps;
 mod store;
@@ -53,6 +54,7 @@ pub use registry::{Credentials, FetchError, FoundImage, PullError, RegistryConfi
 pub use save::{SaveError, Saving};
 pub use selection::SelectError;
 pub use stack_oci::{ParseReferenceError, Platform, Reference};
+pub use step_format::{LayerCompression, StepFormat};
 pub use step_layers::StepLayer;
 pub use store::{GetError, Image, ImageStore, OpenError, PruneScope, RemoveError, Removed, TagError};
 pub use telling::{ChangedImage, ImageEvent, ImageWitness};

@@ -137,7 +137,7 @@ impl<W: Write> Packer<W> {
         }
     }
 
-    /// The same with times in whole seconds, as layers have them everywhere. Parts of seconds would double the size of small files.
+    /// The same with times in whole seconds, as committed layers have them. Parts of seconds would double the size of small files.
     pub fn of_layer(writer: W) -> Self {
         Self { has_whole_seconds: true, ..Self::new(writer) }
     }
@@ -150,6 +150,16 @@ impl<W: Write> Packer<W> {
     /// The same, of files whose owners in the archive are not those on the host.
     pub fn with_owners(writer: W, owners: Owners) -> Self {
         Self { owners, ..Self::new(writer) }
+    }
+
+    /// Writes times with nanoseconds.
+    pub const fn keep_nanoseconds(&mut self) {
+        self.has_whole_seconds = false;
+    }
+
+    /// Following files do not become hard links to those written so far.
+    pub fn forget_hard_links(&mut self) {
+        self.seen.clear();
     }
 
     /// Sets what decides about the following entries.

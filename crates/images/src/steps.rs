@@ -105,6 +105,7 @@ impl ImageStore {
             self.inner.records.put(record, &tags, &[])?;
         }
         let image = self.inner.assemble(&*self.inner.records.all()?, record)?;
+        self.inner.tell_image(&image, image.id.as_str(), ImageEvent::Created);
         for name in &tags {
             self.inner.tell_image(&image, &familiar(name), ImageEvent::Tagged);
         }
@@ -130,7 +131,11 @@ impl Inner {
         }
         let mut bytes = 0;
         if let Some(layer) = layer {
-            let (diff_id, blob, size) = self.pack_layer(&mut lease, layer)?;
+            // Steps follow each other within a second, and `make` compares the times of their files.
+            let (diff_id, blob, size) = self.pack_layer(&mut lease, &mut |packer| {
+                packer.keep_nanoseconds();
+                layer(packer)
+            })?;
             bytes = size + self.layers.note(&diff_id)?.bytes;
             descriptors.push((OCI_LAYER_GZIP, blob, size));
             diff_ids.push(diff_id);
@@ -166,11 +171,11 @@ impl Inner {
 }
 
 /// In seconds since 1970.
-fn now() -> u64 {
+pub(super) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |passed| passed.as_secs())
 }
 
-fn missing(digest: &Digest) -> GetError {
+pub(super) fn missing(digest: &Digest) -> GetError {
     SelectError::Missing { text: digest.to_string() }.into()
 }
 

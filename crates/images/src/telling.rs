@@ -32,6 +32,8 @@ pub enum ImageEvent {
     Imported,
     /// It was written into an archive.
     Saved,
+    /// A build made it.
+    Created,
 }
 
 /// An image to which something happened.

@@ -91,7 +91,7 @@ pub const EDITS: u32 = 7;
 /// The first one whose nodes change their role.
 pub const CHANGES_ROLES: u32 = 7;
 /// The [`NodeDescription::protocol`] of this release.
-pub const PROTOCOL: u32 = 7;
+pub const PROTOCOL: u32 = 8;
 
 /// What a node says of itself when it registers. Written by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

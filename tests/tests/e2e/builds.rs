@@ -361,3 +361,42 @@ fn an_image_that_its_registry_has_is_not_built() {
     project.serves("one\nhello\n");
     cluster.down();
 }
+
+#[test]
+fn new_bases_and_downloads_are_reasons_to_build() {
+    let registry = Registry::start().expect("a registry");
+    let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
+    let cluster = cluster(1, 1, &["--insecure-registry", &format!("gateway:{}", forwarder.port)]);
+    let address = format!("{}:{}", gateway(&cluster), forwarder.port);
+    let push = |version: &str| {
+        let config = serde_json::json!({"Env": [format!("V={version}")]});
+        for tag in ["latest", version] {
+            registry.put_layers("team/os", tag, &[&busybox_tar()], &config).expect("the registry takes it");
+        }
+    };
+    let project = Project::new(&cluster);
+    // The first service needs the image of the last one, which only its Dockerfile says.
+    project.write("app.yml", "services:\n  app: {build: app}\n  added: {build: added}\n  base: {build: base}\n");
+    project.write(
+        "app/Dockerfile",
+        "FROM shop-base\nCOPY . /c\nRUN echo seen $(printenv V) $(stat -c %h /c/b) $(cat /c/b)\n",
+    );
+    project.write("app/a", "old");
+    std::fs::hard_link(project.directory.join("app/a"), project.directory.join("app/b")).expect("a link");
+    project.write("base/Dockerfile", &format!("FROM {address}/team/os\nLABEL part=base\n"));
+    let added = format!("FROM busybox:test\nADD http://{address}/v2/team/os/tags/list /f\nRUN cat /f\n");
+    project.write("added/Dockerfile", &added);
+    push("one");
+    let first = project.run(&["build"], true);
+    assert!(first.contains("seen one 2 old"), "{first}");
+
+    push("two");
+    let second = project.run(&["build"], true);
+    assert!(second.matches("nothing has changed").count() == 2 && second.contains("\"two\""), "{second}");
+
+    cluster.stack_ok(&["image", "pull", &format!("{address}/team/os")]);
+    project.write("app/a", "new");
+    let third = project.run(&["build"], true);
+    assert!(third.contains("seen two 2 new"), "{third}");
+    cluster.down();
+}

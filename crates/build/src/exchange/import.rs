@@ -57,12 +57,14 @@ impl Imported {
         &self,
         images: &ImageStore,
         client: &dyn Client,
-        key: &Digest,
+        (key, id): (&Digest, &Digest),
         pin: &str,
     ) -> Result<Option<Digest>, String> {
         let mut problem = None;
         for (place, steps) in &self.caches {
-            let Some(Known { description, layers: Some(layers), .. }) = steps.get(key) else { continue };
+            // Another cache can have another run of the step.
+            let known = steps.get(key).filter(|known| known.id == *id);
+            let Some(Known { description, layers: Some(layers), .. }) = known else { continue };
             match bring(images, client, place, layers, (pin, description)).await {
                 Ok(image) => return Ok(Some(image)),
                 Err(reason) => problem = Some(format!("{place}: {reason}")),
@@ -119,7 +121,8 @@ async fn bring(
     tokio::task::spawn_blocking(restore).await.map_err(|_| BuildError::Interrupted.to_string())?
 }
 
-async fn fetch(
+/// Gets the archives of layers that this host lacks.
+pub async fn fetch(
     images: &ImageStore,
     client: &dyn Client,
     place: &CachePlace,
@@ -147,7 +150,7 @@ async fn fetch(
 }
 
 /// A document of a client's directory.
-async fn document(client: &dyn Client, store: &str, digest: &Digest, limit: u64) -> Result<Vec<u8>, String> {
+pub async fn document(client: &dyn Client, store: &str, digest: &Digest, limit: u64) -> Result<Vec<u8>, String> {
     let mut text = Limited { text: Vec::new(), limit };
     client.read_content(store, digest, &mut text).await.map_err(|error| told(&error))?;
     if Digest::of(&text.text) != *digest {

@@ -8,7 +8,7 @@ use stack_images::StepLayer;
 use stack_oci::Digest;
 
 /// The version of the document.
-const VERSION: u32 = 1;
+const VERSION: u32 = 2;
 /// The member of an image's configuration with the cache of its steps.
 pub const INLINE: &str = "stack.build.cache";
 
@@ -28,6 +28,8 @@ struct Entry {
     key: Digest,
     /// The manifest of its image.
     image: Digest,
+    /// Stands for it in the keys of later steps.
+    id: Digest,
     /// The text for people.
     description: String,
     /// The numbers of its layers, lowest first. None if the cache does not have them: then the result only leads to the keys of
@@ -40,6 +42,8 @@ struct Entry {
 pub struct Known {
     /// The manifest of its image.
     pub image: Digest,
+    /// Stands for it in the keys of later steps.
+    pub id: Digest,
     /// The text for people.
     pub description: String,
     /// Its layers, lowest first, if they are available.
@@ -58,6 +62,9 @@ pub enum ListingError {
     /// A newer release wrote it.
     #[error("a newer release wrote the cache (version {0})")]
     Version(u32),
+    /// Its keys can name a wrong result.
+    #[error("an older release wrote the cache, so its steps run again; `--cache-to` replaces it")]
+    Outdated,
     /// A step has a layer that is not listed.
     #[error("the cache is damaged: a step has an unknown layer")]
     Layer,
@@ -80,6 +87,7 @@ impl Listing {
         let steps = steps.iter().map(|(key, known)| Entry {
             key: key.clone(),
             image: known.image.clone(),
+            id: known.id.clone(),
             description: known.description.clone(),
             layers: known.layers.as_ref().filter(has_all).map(|own| own.iter().map(&mut number).collect()),
         });
@@ -111,6 +119,9 @@ impl Listing {
         if version > VERSION {
             return Err(ListingError::Version(version));
         }
+        if (1..VERSION).contains(&version) {
+            return Err(ListingError::Outdated);
+        }
         Ok(serde_json::from_value(value)?)
     }
 
@@ -130,7 +141,8 @@ impl Listing {
                 let layer = |number: usize| layers.get(number).cloned().ok_or(ListingError::Layer);
                 numbers.into_iter().map(layer).collect::<Result<Vec<_>, _>>()
             });
-            let known = Known { image: entry.image, description: entry.description, layers: own.transpose()? };
+            let known =
+                Known { image: entry.image, id: entry.id, description: entry.description, layers: own.transpose()? };
             Ok((entry.key, known))
         };
         steps.into_iter().map(step).collect()
@@ -149,7 +161,7 @@ mod tests {
     fn step(name: &str, layers: &[&str]) -> (Digest, Known) {
         let layers = Some(layers.iter().map(|name| layer(name)).collect());
         let image = Digest::of(format!("image {name}").as_bytes());
-        (Digest::of(name.as_bytes()), Known { image, description: name.to_owned(), layers })
+        (Digest::of(name.as_bytes()), Known { id: image.clone(), image, description: name.to_owned(), layers })
     }
 
     #[test]
@@ -175,12 +187,13 @@ mod tests {
 
     #[test]
     fn damaged_listings_are_refused() {
-        let entry = r#"{"key":"KEY","image":"KEY","description":"","layers":[3]}"#;
+        let entry = r#"{"key":"KEY","image":"KEY","id":"KEY","description":"","layers":[3]}"#;
         let entry = entry.replace("KEY", Digest::of(b"").as_str());
         for (text, part) in [
             ("{}".to_owned(), "damaged"),
-            (r#"{"version":2,"other":1}"#.to_owned(), "newer release"),
-            (format!(r#"{{"version":1,"layers":[],"steps":[{entry}]}}"#), "unknown layer"),
+            (r#"{"version":3,"other":1}"#.to_owned(), "newer release"),
+            (r#"{"version":1,"layers":[],"steps":[]}"#.to_owned(), "older release"),
+            (format!(r#"{{"version":2,"layers":[],"steps":[{entry}]}}"#), "unknown layer"),
         ] {
             let error = Listing::read(text.as_bytes()).and_then(Listing::steps).unwrap_err().to_string();
             assert!(error.contains(part), "{error}");

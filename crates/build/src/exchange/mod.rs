@@ -11,7 +11,7 @@ mod options;
 use stack_oci::{Digest, Reference};
 
 pub use export::{CacheError, Written};
-pub use import::Imported;
+pub use import::{Imported, document, fetch};
 pub use listing::{INLINE, Known, Listing, Steps};
 pub use options::{AskedTarget, CacheOption, CacheOptions};
 

@@ -34,7 +34,7 @@ pub struct CacheOptions {
     pub to: Vec<AskedTarget>,
     /// Whether the image gets the cache of its steps.
     pub inline: bool,
-    /// Options without an effect, for people.
+    /// Warnings about options without an effect.
     pub unused: Vec<String>,
 }
 
@@ -62,6 +62,10 @@ impl CacheOption {
     }
 }
 
+fn unknown_type(flag: &str, kind: &str) -> String {
+    format!("`{flag} type={kind}` has no effect: use `type=registry`")
+}
+
 impl CacheOptions {
     /// Reads the options of a build.
     ///
@@ -79,7 +83,7 @@ impl CacheOptions {
                     let store = format!("local:{}", option.get("src"));
                     all.from.push(CachePlace::Client { store, digest: option.get("digest").parse().ok() });
                 }
-                kind => all.unused.push(format!("--cache-from type={kind}")),
+                kind => all.unused.push(unknown_type("--cache-from", kind)),
             }
         }
         for option in to {
@@ -91,7 +95,7 @@ impl CacheOptions {
                 "registry" => option.registry()?,
                 "local" => CachePlace::Client { store: format!("local:{}", option.get("dest")), digest: None },
                 kind => {
-                    all.unused.push(format!("--cache-to type={kind}"));
+                    all.unused.push(unknown_type("--cache-to", kind));
                     continue;
                 }
             };
@@ -100,6 +104,10 @@ impl CacheOptions {
                 "max" => true,
                 other => return Err(format!("the cache has `mode={other}`: expected min or max")),
             };
+            if !matches!(option.get("compression"), "" | "gzip") || !option.get("compression-level").is_empty() {
+                all.unused
+                    .push("the compression of `--cache-to` has no effect: layers are written as they are".to_owned());
+            }
             let is_optional = matches!(option.get("ignore-error"), "true" | "1");
             all.to.push(AskedTarget { target: CacheTarget { place, is_whole }, is_optional });
         }
@@ -109,7 +117,7 @@ impl CacheOptions {
     /// The part for the builder.
     #[must_use]
     pub fn caches(&self) -> Caches {
-        Caches { from: self.from.clone(), inline: self.inline, is_written: !self.to.is_empty() }
+        Caches { from: self.from.clone(), inline: self.inline, is_written: !self.to.is_empty(), is_exclusive: false }
     }
 }
 
@@ -129,7 +137,7 @@ mod tests {
         assert!(all.inline);
         let place = CachePlace::Client { store: "local:/cache".to_owned(), digest: None };
         assert_eq!(all.to, [AskedTarget { target: CacheTarget { place, is_whole: true }, is_optional: true }]);
-        assert_eq!(all.unused, ["--cache-from type=gha"]);
+        assert_eq!(all.unused, ["`--cache-from type=gha` has no effect: use `type=registry`"]);
     }
 
     #[test]

@@ -34,8 +34,6 @@ pub async fn build(session: &Session, mut arguments: BuildArguments) -> Result<E
     if builds.is_empty() {
         return Err(Failure::new(ExitCode::NotFound, "no service of the stack file has `build`"));
     }
-    let needed = needed(&builds, &wanted);
-    builds.retain(|build| needed.contains(build.service.as_str()));
     for build in &mut builds {
         build.no_cache |= arguments.no_cache;
         build.pull |= arguments.pull;
@@ -48,7 +46,13 @@ pub async fn build(session: &Session, mut arguments: BuildArguments) -> Result<E
         }
     }
     let client = session.client()?;
-    let mut host = Host::choose(&client, &read.request.spec, &builds).await?;
+    let only_needed = |mut builds: Vec<Build>| {
+        let needed = needed(&builds, &wanted);
+        builds.retain(|build| needed.contains(build.service.as_str()));
+        builds
+    };
+    let mut host = Host::choose(&client, &read.request.spec, &only_needed(builds.clone())).await?;
+    let builds = only_needed(host.in_order(builds)?);
     for build in &builds {
         host.build(build, is_anew(build)).await?;
         output::data(&build.image);
@@ -120,7 +124,7 @@ pub async fn for_deploy(
         return Ok(());
     }
     let mut host = Host::choose(client, spec, &builds).await?;
-    for build in &builds {
+    for build in &host.in_order(builds)? {
         host.build(build, choice == Choice::All || build.always || is_anew(build)).await?;
         if let Some(service) = spec.services.get_mut(&build.service) {
             service.container.pull_policy = PullPolicy::Missing;
@@ -162,7 +166,7 @@ pub async fn for_plan(
         return Ok(changed);
     }
     let mut host = Host::choose(client, spec, &builds).await?;
-    for build in &builds {
+    for build in &host.in_order(builds)? {
         let needs = |source: &NamedSource| matches!(source, NamedSource::Service(name) if changed.contains_key(name));
         let is_changed = build.contexts.values().any(needs) || build.no_cache || !host.is_built(build).await?;
         let Some(service) = spec.services.get_mut(&build.service) else { continue };

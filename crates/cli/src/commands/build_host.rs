@@ -6,17 +6,18 @@ use std::path::{Path, PathBuf};
 use futures::StreamExt as _;
 use stack_api::builds::{
     AgentAnswer, BuildContext, BuildContextView, BuildFile, BuildFilesView, BuildImageRequest, BuildLine,
-    KeptImageView, KeptImagesRequest,
+    KeptImageView, KeptImagesRequest, KnownBuild, LISTS_HARD_LINKS,
 };
-use stack_api::views::NodeView;
+use stack_api::views::{ImageView, NodeView};
 use stack_api::{Client, ClientError, ErrorCode, routes};
-use stack_dockerfile::{Ignore, Images, NamedContext, Options, Plan, plan};
+use stack_dockerfile::{Ignore, NamedContext, Options, base_tags, parse_platform};
 use stack_model::spec::ServiceSpec;
 use stack_model::{Availability, Content, Digest, Platform, ServiceName, StackSpec};
 use stack_stackfile::{Build, Dockerfile, NamedSource};
 use tokio_util::io::ReaderStream;
 
 use crate::build_files::FileList;
+use crate::commands::build_order::{self, full_name};
 use crate::commands::build_output::Transcript;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
@@ -208,8 +209,47 @@ impl<'a> Host<'a> {
         let bases = bases(build, &request, &self.node);
         let kept = self.kept(request.names.iter().chain(&bases)).await?;
         pin_bases(&mut request, &bases, &kept);
-        let image = image_of(&request, &kept);
+        let image = match image_of(&request, &kept) {
+            Some((image, known)) if self.has_same_bases(build, &request, &known).await? => Some(image),
+            Some(_) | None => None,
+        };
         Ok(Prepared { request, places, image })
+    }
+
+    /// Whether no pull has changed the base images of a build on this host. A host without any has no newer one.
+    async fn has_same_bases(
+        &self,
+        build: &Build,
+        request: &BuildImageRequest,
+        known: &KnownBuild,
+    ) -> Result<bool, Failure> {
+        let mut options = options(build, &self.node);
+        for (name, context) in &request.contexts {
+            if let BuildContext::Image { reference } = context {
+                options.contexts.insert(name.clone(), NamedContext::Image(reference.clone()));
+            }
+        }
+        let tags = base_tags(&request.dockerfile.content.0, &options);
+        if tags.is_empty() {
+            return Ok(true);
+        }
+        let images: Vec<ImageView> =
+            self.client.invoke(routes::NODE_IMAGES, &[&self.node.id.to_string()], QUICK).await?;
+        let mut present = BTreeMap::new();
+        for image in &images {
+            let names = image.references.iter().map(|name| full_name(name)).filter(|name| tags.contains(name));
+            present.extend(names.map(|name| (name, image.digest.clone())));
+        }
+        Ok(present.is_empty() || KnownBuild::new(&request.identity(), &present) == *known)
+    }
+
+    /// The builds in an order in which each comes after those whose images it uses.
+    pub fn in_order(&self, builds: Vec<Build>) -> Result<Vec<Build>, Failure> {
+        build_order::sorted(builds, |build| {
+            // The build itself reports a Dockerfile that cannot be read.
+            let file = texts(build, &with_home(&build.context));
+            file.map(|file| base_tags(&file.content.0, &options(build, &self.node))).unwrap_or_default()
+        })
     }
 
     /// What the cluster keeps by some names.
@@ -231,7 +271,7 @@ impl<'a> Host<'a> {
             let ignore = Ignore::parse(patterns).map_err(|error| {
                 Failure::new(ExitCode::Failed, format!("{}: {error}", directory.join(".dockerignore").display()))
             })?;
-            let list = FileList::new(directory, Some(&ignore))?;
+            let list = FileList::new(directory, Some(&ignore), self.node.description.protocol >= LISTS_HARD_LINKS)?;
             if !list.left_out.is_empty() {
                 output::story(&format!("{}: left out of the build: {}", build.service, list.left_out.join(", ")));
             }
@@ -292,6 +332,20 @@ fn older(error: ClientError) -> Failure {
     }
 }
 
+/// Pure. The options that decide which images a Dockerfile names. Named contexts are none of them.
+fn options(build: &Build, node: &NodeView) -> Options {
+    let description = &node.description;
+    let (architecture, os) = (description.architecture.clone(), description.operating_system.clone());
+    let host = Platform { architecture, os, variant: None };
+    Options {
+        target: build.target.clone(),
+        arguments: build.arguments.clone(),
+        contexts: build.contexts.keys().map(|name| (name.clone(), NamedContext::Files)).collect(),
+        platforms: build.platforms.iter().filter_map(|text| parse_platform(text, &host).ok()).collect(),
+        ..Options::new(host)
+    }
+}
+
 /// Pure. The images without a digest that a build begins with or copies from, as far as the Dockerfile alone tells. With `pull`, only
 /// those of services: their registries decide about all others.
 fn bases(build: &Build, request: &BuildImageRequest, node: &NodeView) -> Vec<String> {
@@ -302,22 +356,8 @@ fn bases(build: &Build, request: &BuildImageRequest, node: &NodeView) -> Vec<Str
     let is_of_service = |name: &String| matches!(build.contexts.get(name), Some(NamedSource::Service(_)));
     let named = named.filter(|(name, _)| !build.pull || is_of_service(name));
     let mut bases: Vec<String> = named.map(|(_, reference)| reference.clone()).collect();
-    if let Ok(dockerfile) = stack_dockerfile::Dockerfile::parse(&request.dockerfile.content.0)
-        && !build.pull
-    {
-        let description = &node.description;
-        let mut options = Options::new(Platform {
-            architecture: description.architecture.clone(),
-            os: description.operating_system.clone(),
-            variant: None,
-        });
-        options.target.clone_from(&request.target);
-        options.arguments.clone_from(&request.arguments);
-        // Named contexts are no images of the Dockerfile.
-        options.contexts = request.contexts.keys().map(|name| (name.clone(), NamedContext::Files)).collect();
-        if let Ok(Plan::Resolve(missing)) = plan(&dockerfile, &options, &Images::new()) {
-            bases.extend(missing.into_iter().map(|missing| missing.request.reference));
-        }
+    if !build.pull {
+        bases.extend(base_tags(&request.dockerfile.content.0, &options(build, node)));
     }
     bases.retain(|reference| !reference.contains('@'));
     bases
@@ -340,15 +380,14 @@ fn pin_bases(request: &mut BuildImageRequest, bases: &[String], kept: &BTreeMap<
     }
 }
 
-/// Pure. The image that has all names of a build, if the same build made it.
-fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>) -> Option<Digest> {
-    let identity = request.identity();
-    let image = &kept.get(request.names.first()?)?.digest;
+/// Pure. The image that has all names of a build, if the same request made it.
+fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>) -> Option<(Digest, KnownBuild)> {
+    let first = kept.get(request.names.first()?)?;
+    let known = KnownBuild(first.build.clone()?);
     let is_it = |name: &String| {
-        kept.get(name)
-            .is_some_and(|kept| kept.available && kept.digest == *image && kept.build.as_ref() == Some(&identity))
+        kept.get(name).is_some_and(|kept| kept.available && kept.digest == first.digest && kept.build == first.build)
     };
-    request.names.iter().all(is_it).then(|| image.clone())
+    (known.is_of(&request.identity()) && request.names.iter().all(is_it)).then(|| (first.digest.clone(), known))
 }
 
 /// Pure. The host for the builds of a stack. Few builds move when hosts come and go.

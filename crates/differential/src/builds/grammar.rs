@@ -207,6 +207,10 @@ impl Generator<'_> {
             _ => ("COPY", Some(earlier.as_str()), "/[adt][pam]* @DIR@/".to_owned()),
         };
         flags.extend(from);
+        // Only in a new directory is a linked copy the same with both image stores of Docker.
+        let is_linked = link && !flags.iter().any(|flag| flag.starts_with("--chmod"));
+        let arguments =
+            if is_linked { arguments.replace("@DIR@", &format!("/linked{}", self.next_id)) } else { arguments };
         self.finish(stage, keyword, &flags, &arguments)
     }
 

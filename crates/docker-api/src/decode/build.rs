@@ -31,6 +31,8 @@ pub struct BuildRequest {
     pub resources: Resources,
     /// Images with an inline cache.
     pub cache_from: Vec<CachePlace>,
+    /// The name or id of a network for commands, or `container:NAME`.
+    pub network: Option<String>,
 }
 
 #[derive(Deserialize)]
@@ -57,18 +59,25 @@ impl BuildRequest {
         if parameters.flag("nocache") {
             options.no_cache = NoCache::Always;
         }
+        let mut network = None;
         options.network = match parameters.text("networkmode") {
             None | Some("default" | "bridge") => Network::Default,
             Some("none") => Network::None,
             Some("host") => Network::Host,
+            Some(other) if parameters.text("version") != Some("2") => {
+                network = Some(other.to_owned());
+                Network::Default
+            }
             Some(other) => {
-                let what = format!("the network `{}` for builds (use default, none or host)", short(other));
+                let what = format!(
+                    "the network `{}` with BuildKit (use default, none or host, or DOCKER_BUILDKIT=0)",
+                    short(other)
+                );
                 return Err(ApiError::NotSupported { what });
             }
         };
         if let Some(text) = parameters.text("platform") {
-            let expected = "a platform such as linux/amd64";
-            let wrong = |_| DecodeError::Parameter { name: "platform", value: short(text), expected };
+            let wrong = |error| ApiError::Body { problem: format!("invalid platform: {error}") };
             options.platforms = vec![parse_platform(text, &options.build_platform).map_err(wrong)?];
         }
         for text in parameters.all("extrahosts") {
@@ -98,6 +107,7 @@ impl BuildRequest {
             quiet: parameters.flag("q"),
             resources: resources(parameters)?,
             cache_from: cache_from(parameters)?,
+            network,
         })
     }
 }
@@ -201,7 +211,7 @@ mod tests {
         for (name, value, part) in [
             ("remote", "git@example.com:x", "remote"),
             ("squash", "1", "squash"),
-            ("networkmode", "front", "front"),
+            ("platform", "foobar", "invalid platform"),
             ("buildargs", "[", "buildargs"),
             ("platform", "x/y/z/a", "platform"),
         ] {

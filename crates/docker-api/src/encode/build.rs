@@ -36,6 +36,7 @@ impl Transcript {
             Event::Cache { title, problem: Some(problem) } => {
                 return vec![stream(&format!("warning: {title}: {problem}\n"))];
             }
+            Event::Unused { text } => return vec![stream(&format!(" ---> [Warning] {text}\n"))],
             Event::Warnings { warnings, .. } => return warnings.iter().map(warning).collect(),
             Event::Step { number, total, what, .. } => (*number, total, what),
         };
@@ -46,7 +47,10 @@ impl Transcript {
             }
             StepEvent::Cached => vec![stream(" ---> Using cache\n")],
             StepEvent::Running { container } => vec![stream(&format!(" ---> Running in {}\n", short(container)))],
-            StepEvent::Output { bytes } => vec![stream(&String::from_utf8_lossy(bytes))],
+            StepEvent::Output { bytes, is_stderr: true } => {
+                vec![stream(&format!("\x1b[91m{}\x1b[0m", String::from_utf8_lossy(bytes)))]
+            }
+            StepEvent::Output { bytes, is_stderr: false } => vec![stream(&String::from_utf8_lossy(bytes))],
             StepEvent::Done { image } => vec![stream(&format!(" ---> {}\n", short(image)))],
             // The last line has the reason.
             StepEvent::Failed { .. } => Vec::new(),
@@ -107,7 +111,7 @@ pub fn cached(step: &Cached) -> Value {
     let used = used.unwrap_or_default().to_string();
     json!({
         "ID": step.name,
-        "Type": "regular",
+        "Type": step.kind(),
         "Description": step.description,
         "InUse": step.in_use,
         "Shared": false,
@@ -126,7 +130,7 @@ mod tests {
     fn lines_of_a_step_stay_together() {
         let mut transcript = Transcript::default();
         let mut all = String::new();
-        let output = |text: &str| StepEvent::Output { bytes: text.as_bytes().to_vec() };
+        let output = |text: &str| StepEvent::Output { bytes: text.as_bytes().to_vec(), is_stderr: false };
         let started = |text: &str| StepEvent::Started { description: text.to_owned(), inputs: Vec::new() };
         let id = stack_oci::Digest::of(b"");
         let done = || StepEvent::Done { image: "0123456789abcdef".to_owned() };

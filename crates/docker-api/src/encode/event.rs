@@ -95,6 +95,7 @@ fn of_image(kind: ImageEvent) -> &'static str {
         ImageEvent::Loaded => "load",
         ImageEvent::Imported => "import",
         ImageEvent::Saved => "save",
+        ImageEvent::Created => "create",
     }
 }
 

@@ -8,9 +8,10 @@ use axum::response::Response;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
-use stack_build::{BuildError, Caches, Sent};
+use stack_build::{BuildError, CacheFilter, Caches, Sent, StepNetwork};
 use stack_buildkit::SessionBuild;
 use stack_engine::image::{Image, Reference};
+use stack_engine::network::NetworkEndpoint;
 use stack_oci::Platform;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -23,6 +24,7 @@ use crate::decode::Parameters;
 use crate::decode::build::BuildRequest;
 use crate::decode::image::registry_config;
 use crate::encode::build::{Transcript, built, failed};
+use crate::encode::network::between_id;
 use crate::encode::progress::failure;
 use crate::error::ApiError;
 
@@ -57,10 +59,14 @@ pub async fn build(
         }
         None => daemon.builder.receive(body).await?,
     };
-    let BuildRequest { file, names, options, pull, quiet, resources, cache_from, remote: _ } = asked;
+    let BuildRequest { file, names, options, pull, quiet, resources, cache_from, network, remote: _ } = asked;
+    let network = match network {
+        Some(name) => Some(step_network(&daemon, &name).await?),
+        None => None,
+    };
     let client = Arc::new(Sent::new(context, file, credentials));
     let inline = options.arguments.get("BUILDKIT_INLINE_CACHE").is_some_and(|value| value == "1");
-    let caches = Caches { from: cache_from, inline, is_written: false };
+    let caches = Caches { is_exclusive: !cache_from.is_empty(), from: cache_from, inline, is_written: false };
     let request = stack_build::Request {
         client,
         options,
@@ -69,6 +75,7 @@ pub async fn build(
         resources,
         caches,
         privileged: false,
+        network,
     };
     let (events, mut heard) = mpsc::channel(LINES);
     let builder = daemon.builder.clone();
@@ -110,9 +117,26 @@ pub async fn build(
     Ok(documents(ReceiverStream::new(receiver)))
 }
 
+/// What `--network` names: a container, or a network by its name, its id or the start of its id.
+async fn step_network(daemon: &Daemon, wanted: &str) -> Result<StepNetwork, ApiError> {
+    if let Some(name) = wanted.strip_prefix("container:") {
+        return Ok(StepNetwork::Container(daemon.container(name)?.id));
+    }
+    let overlays = daemon.networks_between_hosts().await.into_iter().filter(|network| network.attachable);
+    let local = daemon.engine.networks().records().into_iter().map(|network| (network.id, network.name, false));
+    let all: Vec<_> = local.chain(overlays.map(|network| (between_id(&network.name), network.name, true))).collect();
+    let by_id: Vec<_> = all.iter().filter(|(id, ..)| id.starts_with(wanted)).collect();
+    let (_, name, between_hosts) = match (all.iter().find(|(_, name, _)| name == wanted), by_id.as_slice()) {
+        (Some(found), _) | (None, &[found]) => found.clone(),
+        (None, []) => return Err(ApiError::NoSuchNetwork { name: wanted.chars().take(200).collect() }),
+        (None, _) => return Err(ApiError::AmbiguousNetwork { prefix: wanted.to_owned(), count: by_id.len() }),
+    };
+    Ok(StepNetwork::Named(Box::new(NetworkEndpoint { name, between_hosts, ..NetworkEndpoint::default() })))
+}
+
 /// Builds for a client with a session: Docker's CLI before buildx.
 fn with_session(daemon: &Daemon, session: String, asked: BuildRequest) -> Response {
-    let BuildRequest { file, names, options, pull, quiet, resources, cache_from, remote: _ } = asked;
+    let BuildRequest { file, names, options, pull, quiet, resources, cache_from, network: _, remote: _ } = asked;
     let ask = SessionBuild { session, file, options, names: names.clone(), pull, resources, cache_from };
     let (buildkit, (answer, receiver)) = (daemon.buildkit.clone(), mpsc::channel::<Value>(LINES));
     tokio::spawn(async move {
@@ -146,12 +170,16 @@ fn last_lines(image: &Image, names: &[Reference], quiet: bool) -> Vec<Value> {
 /// `POST /build/prune`.
 pub async fn prune(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Json<Value>, ApiError> {
     let filters = parameters.filters()?;
-    only(&filters, &["until"])?;
-    let before = filters.until()?.and_then(|until| u64::try_from(until).ok());
-    let mut keep = 0;
-    for name in ["keep-storage", "reserved-space"] {
-        keep = keep.max(parameters.number(name)?.and_then(|bytes| u64::try_from(bytes).ok()).unwrap_or(0));
+    only(&filters, &["until", "type", "id", "description"])?;
+    let mut conditions = Vec::new();
+    for (name, operator) in [("type", "=="), ("id", "~="), ("description", "==")] {
+        conditions.extend(filters.values(name).iter().map(|value| format!("{name}{operator}{value}")));
     }
-    let pruned = daemon.builder.prune(keep, before).await?;
+    let filter = CacheFilter::parse(&[conditions.join(",")]).map_err(|problem| ApiError::Body { problem })?;
+    let before = filters.until()?.and_then(|until| u64::try_from(until).ok());
+    let bytes = |name| parameters.number(name).map(|number| u64::try_from(number.unwrap_or(0)).unwrap_or(0));
+    let reserved = bytes("keep-storage")?.max(bytes("reserved-space")?);
+    let keep = daemon.builder.bytes_to_keep(reserved, bytes("max-used-space")?, bytes("min-free-space")?).await?;
+    let pruned = daemon.builder.prune(keep, before, filter).await?;
     Ok(Json(json!({ "CachesDeleted": pruned.names, "SpaceReclaimed": pruned.bytes })))
 }

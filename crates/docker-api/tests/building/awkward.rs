@@ -70,12 +70,13 @@ async fn fails(builder: &Builder, files: &[(&str, &[u8])]) -> (BuildError, Strin
         resources: Resources::default(),
         caches: Caches::default(),
         privileged: false,
+        network: None,
     };
     let (listener, mut events) = tokio::sync::mpsc::channel(16);
     let told = tokio::spawn(async move {
         let mut output = Vec::new();
         while let Some(event) = events.recv().await {
-            if let Event::Step { what: StepEvent::Output { bytes }, .. } = event {
+            if let Event::Step { what: StepEvent::Output { bytes, .. }, .. } = event {
                 output.extend(bytes);
             }
         }

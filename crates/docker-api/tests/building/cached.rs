@@ -74,3 +74,49 @@ fn stages_run_at_the_same_time() {
         project.built(&served, &["-t", "both"]).await;
     });
 }
+
+#[test]
+fn steps_run_again_after_one_that_changed_no_file() {
+    served("build-unchanged", async |served| {
+        import_box(&served).await;
+        let text = "FROM box:1 AS files\nCOPY src /src\nCOPY other /\n\
+                    FROM box:1 AS compiled\n\
+                    RUN --mount=from=files,source=/src,target=/src --mount=type=cache,target=/c echo RAN compile; cp /src/a /c\n\
+                    FROM compiled\nWORKDIR /tmp\nRUN --mount=type=cache,target=/c echo RAN install $(cat /c/a)\n";
+        let project = Project::new(&served, "unchanged", &[("Dockerfile", text), ("src/a", "1"), ("other", "x")]);
+        assert_eq!(ran(&project.built(&served, &[]).await), ["compile", "install 1"]);
+        project.write("src/a", "2");
+        assert_eq!(ran(&project.built(&served, &[]).await), ["compile", "install 2"]);
+        project.write("other", "no part of the mount");
+        for _ in 0..2 {
+            assert!(ran(&project.built(&served, &[]).await).is_empty());
+        }
+        assert_eq!(ran(&project.built(&served, &["--no-cache", "--target", "compiled"]).await), ["compile"]);
+        assert_eq!(ran(&project.built(&served, &[]).await), ["install 2"]);
+    });
+}
+
+#[test]
+fn cache_mounts_begin_again_with_other_files_or_without_the_cache() {
+    served("build-cache-mounts", async |served| {
+        import_box(&served).await;
+        let step = "RUN --mount=type=cache,from=seed,source=/s,target=/c printf x >> /c/f; echo RAN $(cat /c/f)\n";
+        let text = format!("FROM scratch AS seed\nCOPY f /s/\nFROM box:1\nARG V\n{step}{step}");
+        let project = Project::new(&served, "mounts", &[("Dockerfile", &text), ("f", "a")]);
+        assert_eq!(ran(&project.built(&served, &[]).await), ["ax", "axx"]);
+        assert_eq!(ran(&project.built(&served, &["--no-cache"]).await), ["ax", "axx"]);
+        assert_eq!(ran(&project.built(&served, &["--build-arg", "V=1"]).await), ["axxx", "axxxx"]);
+        project.write("f", "b");
+        assert_eq!(ran(&project.built(&served, &[]).await), ["bx", "bxx"]);
+    });
+}
+
+#[test]
+fn steps_see_the_true_times_of_files() {
+    served("build-times", async |served| {
+        import_box(&served).await;
+        let text = "FROM box:1\nRUN touch /a; stat -c %y /a > /time\nRUN stat -c %y /a | cmp - /time\n";
+        let project = Project::new(&served, "times", &[("Dockerfile", text)]);
+        project.built(&served, &["--build-arg", "SOURCE_DATE_EPOCH=1600000000"]).await;
+    });
+}

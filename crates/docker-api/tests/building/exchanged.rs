@@ -68,6 +68,13 @@ fn another_host_uses_the_cache() {
             project.write("Dockerfile", TEXT);
             forget(&served, &project).await;
         }
+        // The image has other layers than its steps, which see the true times of files.
+        let dated = ["build", "-t", "exchanged", "--build-arg", "SOURCE_DATE_EPOCH=1600000000", "."];
+        docker(&served, &project, &[&dated[..], &["--cache-to", &place("dated", "")]].concat()).await;
+        let first = served.engine.images().get("exchanged").unwrap().digest;
+        forget(&served, &project).await;
+        docker(&served, &project, &[&dated[..], &["--cache-from", &place("dated", "")]].concat()).await;
+        assert_eq!(served.engine.images().get("exchanged").unwrap().digest, first);
         // A build also runs without a cache that it names.
         let none = place("none", "");
         let output = docker(&served, &project, &["build", "-t", "exchanged", "--cache-from", &none, "."]).await;

@@ -25,7 +25,6 @@ fn an_epoch_makes_images_reproducible() {
             header.set_size(2);
             archive.append_data(&mut header, "f", &b"f\n"[..]).unwrap();
             std::fs::write(project.directory.join("old.tar"), archive.into_inner().unwrap()).unwrap();
-            // Its steps are no steps of a build with another time.
             project.built(&served, &["-t", "without"]).await;
             project.built(&served, &["-t", "with", "--build-arg", &format!("SOURCE_DATE_EPOCH={EPOCH}")]).await;
             let image = served.engine.images().get("with").unwrap();

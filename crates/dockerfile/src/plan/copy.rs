@@ -36,6 +36,8 @@ impl StagePlan<'_, '_> {
         // Names of users are in files of the image, so such a copy cannot be without it.
         let is_number = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
         let link = copy.link && expanded.owner.as_ref().is_none_or(|owner| owner.split(':').all(is_number));
+        // In a layer of its own, `--chmod` would also apply to the parents of the destination, such as `/etc`.
+        let link = link && expanded.mode.is_none();
         let root = if link { None } else { inputs.add(self.state.root) };
         let from = match &copy.from {
             Some(name) => self.stages.source(self.builder, self.index, name).map_err(|error| Fault::at(name, error))?,

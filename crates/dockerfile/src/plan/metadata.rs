@@ -138,7 +138,8 @@ impl StagePlan<'_, '_> {
         let words = self.command_line(instruction, line);
         let text = format!("CMD {}", quoted(&words));
         self.state.image.config.cmd = words;
-        self.state.image.config.args_escaped = self.state.image.os == "windows";
+        // BuildKit sets it for all systems. Only Windows reads it.
+        self.state.image.config.args_escaped = true;
         self.history(text, false)
     }
 
@@ -200,9 +201,6 @@ impl StagePlan<'_, '_> {
                 exposed.extend(parsed.ports.map(|port| format!("{port}/{protocol}")));
             }
         }
-        if exposed.is_empty() {
-            return Err(PlanError::Empty { instruction: "EXPOSE" }.into());
-        }
         let text = format!("EXPOSE [{}]", exposed.join(" "));
         self.state.image.config.exposed_ports.extend(exposed);
         self.history(text, false)
@@ -235,9 +233,6 @@ impl StagePlan<'_, '_> {
 
     pub(super) fn user(&mut self, instruction: &Instruction, user: &str) -> Result<(), Fault> {
         let user = self.expand(instruction, user)?;
-        if user.is_empty() {
-            return Err(PlanError::Empty { instruction: "USER" }.into());
-        }
         self.state.image.config.user.clone_from(&user);
         self.history(format!("USER {user}"), false)
     }

@@ -12,7 +12,7 @@ mod run;
 mod stages;
 mod state;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_oci::Platform;
 
@@ -49,6 +49,14 @@ pub enum Plan {
 /// If the Dockerfile and the options do not fit, with the position.
 pub fn plan(dockerfile: &Dockerfile, options: &Options, images: &Images) -> Result<Plan, Located<PlanError>> {
     next(&mut Builder::new(dockerfile, options, images).map_err(whole)?)
+}
+
+/// The full names of the images that a build needs by a tag, as far as the Dockerfile alone tells. An invalid one needs none.
+#[must_use]
+pub fn base_tags(text: &[u8], options: &Options) -> BTreeSet<String> {
+    let planned = Dockerfile::parse(text).ok().and_then(|dockerfile| plan(&dockerfile, options, &Images::new()).ok());
+    let Some(Plan::Resolve(missing)) = planned else { return BTreeSet::new() };
+    missing.into_iter().map(|missing| missing.request.reference).filter(|name| !name.contains('@')).collect()
 }
 
 /// What the checks found, also if the build is not possible.

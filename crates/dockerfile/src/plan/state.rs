@@ -10,7 +10,7 @@ use super::git::without_passwords;
 use super::stages::{Selection, Source, Stages};
 use crate::check::Rule;
 use crate::expand::{Expansion, Lookup, Rules, expand};
-use crate::graph::{NodeId, Step};
+use crate::graph::{CopySource, CopyStep, NodeId, Step};
 use crate::image::{History, ImageConfiguration};
 use crate::instruction::{Command, Instruction};
 use crate::mount::MountError;
@@ -217,12 +217,24 @@ impl<'a, 'b> StagePlan<'a, 'b> {
             Source::Stage(above) => {
                 let above = done.get(*above).and_then(Option::as_ref).ok_or(PlanError::TooLarge)?;
                 let mut state = above.clone();
+                // An `ARG` hides an `ENV` of its name only in its own stage.
+                for (name, value) in &above.image_environment {
+                    state.set(name, value, false)?;
+                }
                 state.image.config.on_build.clear();
                 state
             }
             Source::Files(name) => {
-                let root = builder.context(name, "/")?;
-                State::new(Some(root), ImageConfiguration::empty(&platform), platform)?
+                let description = format!("[context {name}] FROM {name}");
+                let root = context_layer(builder, name, About { description, span: stage.span, ignore_cache })?;
+                let mut state = State::new(Some(root), ImageConfiguration::empty(&platform), platform)?;
+                state.layers.push(root);
+                state.image.history.push(History {
+                    created_by: Some(format!("COPY --from={name} / / # buildkit")),
+                    comment: Some(HISTORY_COMMENT.to_owned()),
+                    ..History::default()
+                });
+                state
             }
             Source::Image(request) => {
                 let known = builder.images.get(request).map(|image| image.configuration.clone());
@@ -375,29 +387,47 @@ impl<'a, 'b> StagePlan<'a, 'b> {
     /// `WORKDIR` makes the directory, too.
     fn workdir(&mut self, instruction: &Instruction, path: &str) -> Result<(), Fault> {
         let path = self.expand(instruction, path)?;
-        if path.is_empty() {
-            return Err(PlanError::Empty { instruction: "WORKDIR" }.into());
-        }
         if !self.state.has_directory && !path.starts_with('/') {
             let message = format!("The directory '{path}' depends on the working directory of the base image");
             self.warn(Rule::WorkdirRelativePath, instruction, message);
         }
         self.state.has_directory = true;
-        let path = crate::paths::absolute(&self.state.image.config.working_dir, &path);
-        self.state.image.config.working_dir.clone_from(&path);
-        let has_layer = path != "/";
+        // As in Docker, the configuration has an absolute path as it is written.
+        let current = &mut self.state.image.config.working_dir;
+        if path.starts_with('/') {
+            *current = path;
+        } else if !path.is_empty() || !current.starts_with('/') {
+            *current = crate::paths::absolute(current, &path);
+        }
+        let (text, has_layer) = (format!("WORKDIR {current}"), current != "/");
+        let path = crate::paths::clean(current);
         if has_layer {
             let mut inputs = Inputs::default();
             let root = inputs.add(self.state.root);
             let owner = Some(self.state.image.config.user.clone()).filter(|user| !user.is_empty());
             let description = self.describe_source(instruction)?;
             let about = self.about(instruction, description);
-            let node = self.builder.add(Step::Directory { root, path: path.clone(), owner }, inputs, about)?;
+            let node = self.builder.add(Step::Directory { root, path, owner }, inputs, about)?;
             self.state.root = Some(node);
             self.state.layers.push(node);
         }
-        self.history(format!("WORKDIR {path}"), has_layer)
+        self.history(text, has_layer)
     }
+}
+
+/// A layer with all files of a named context.
+fn context_layer(builder: &mut Builder<'_>, name: &str, about: About) -> Result<NodeId, PlanError> {
+    let mut inputs = Inputs::default();
+    let from = inputs.add(Some(builder.context(name, "/")?));
+    let step = CopyStep {
+        root: None,
+        sources: vec![CopySource::Files { from, path: "/".to_owned(), keep_parents: None, unpack: false }],
+        destination: "/".to_owned(),
+        owner: None,
+        mode: None,
+        exclude: Vec::new(),
+    };
+    builder.add(Step::Copy(step), inputs, about)
 }
 
 /// The text with its variables, or as it is written if that fails.

@@ -775,10 +775,10 @@ pub fn launch(
             .filter(|_| !has_devices)
             .map(|(path, target)| ((*path).to_owned(), (*target).to_owned()))
             .collect(),
-        // By this file programs see that they are in a container.
-        marks: vec!["/.dockerenv".to_owned()],
+        // By this file programs see that they are in a container. Build steps, which are volatile, get neither, as in BuildKit.
+        marks: Vec::from_iter((!config.volatile).then(|| "/.dockerenv".to_owned())),
         // Older programs ask it for what is mounted.
-        links: vec![("/etc/mtab".to_owned(), "/proc/mounts".to_owned())],
+        links: Vec::from_iter((!config.volatile).then(|| ("/etc/mtab".to_owned(), "/proc/mounts".to_owned()))),
         masked_paths: masked,
         read_only_paths: read_only,
         hostname: (config.uts_mode == NamespaceMode::Private).then(|| hostname(id, config)),

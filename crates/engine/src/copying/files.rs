@@ -6,6 +6,7 @@ use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
 use nix::sys::stat::{FchmodatFlags, Mode, fchmodat, fstat, mkdirat};
 use nix::unistd::{Gid, Uid, fchownat};
 use stack_shim::accounts;
+use stack_shim::mount_calls::{c_string, openat2};
 use stack_shim::root_path::{self, Links};
 
 use super::path::{NoExtraction, clean, extraction_point};
@@ -31,6 +32,15 @@ impl<'a> Files<'a> {
     /// If there is nothing, or it cannot be opened.
     pub fn open(&self, path: &str) -> io::Result<OwnedFd> {
         root_path::open(self.root, path, libc::O_PATH, Links::Follow)
+    }
+
+    /// The same for a path that need not be UTF-8.
+    ///
+    /// # Errors
+    /// If there is nothing, or it cannot be opened.
+    pub fn open_bytes(&self, path: &[u8]) -> io::Result<OwnedFd> {
+        let resolve = libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS;
+        openat2(self.root, &c_string([b"./", path].concat())?, libc::O_PATH, resolve)
     }
 
     /// Opens a file for reading, links followed.
@@ -72,11 +82,12 @@ impl<'a> Files<'a> {
         nix::fcntl::readlinkat(found, "").ok()?.into_string().ok()
     }
 
-    /// Makes a directory and those above it, where they are missing, with this owner and mode.
+    /// Makes a directory and those above it, where they are missing, with this owner and mode. As with mkdir(2), they inherit the
+    /// setgid bit, and without an owner also the group that goes with it.
     ///
     /// # Errors
     /// If something else is there, or the file system refuses.
-    pub fn make_directory(&self, path: &str, owner: (u32, u32), mode: u32) -> io::Result<()> {
+    pub fn make_directory(&self, path: &str, owner: Option<(u32, u32)>, mode: u32) -> io::Result<()> {
         let path = clean(path);
         let mut reached = String::new();
         let mut above = self.open("/")?;
@@ -86,11 +97,14 @@ impl<'a> Files<'a> {
             // From the root each time, so absolute links stay inside.
             above = match self.open(&reached) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                    let parent = fstat(&above)?;
+                    let setgid = parent.st_mode & libc::S_ISGID;
+                    let owner = owner.unwrap_or((0, if setgid == 0 { 0 } else { parent.st_gid }));
                     mkdirat(above.as_fd(), name, Mode::from_bits_truncate(0o755))?;
                     let flags = nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW;
                     fchownat(&above, name, Some(Uid::from_raw(owner.0)), Some(Gid::from_raw(owner.1)), flags)?;
                     // Not before, because a change of the owner clears special bits.
-                    fchmodat(&above, name, Mode::from_bits_truncate(mode), FchmodatFlags::FollowSymlink)?;
+                    fchmodat(&above, name, Mode::from_bits_truncate(mode | setgid), FchmodatFlags::FollowSymlink)?;
                     self.open(&reached)?
                 }
                 found => found?,
@@ -137,12 +151,13 @@ impl<'a> Files<'a> {
     /// The names in a directory, in order.
     ///
     /// # Errors
-    /// If it is none, or cannot be read.
+    /// If it is none, cannot be read, or has a name that is not UTF-8.
     pub fn names(&self, path: &str) -> io::Result<Vec<String>> {
         let found = self.open(path)?;
         let mut names = Vec::new();
         for entry in std::fs::read_dir(format!("/proc/self/fd/{}", found.as_raw_fd()))? {
-            names.extend(entry?.file_name().into_string());
+            let invalid = |name| io::Error::other(format!("the name {name:?} in {path} is not UTF-8"));
+            names.push(entry?.file_name().into_string().map_err(invalid)?);
         }
         names.sort();
         Ok(names)

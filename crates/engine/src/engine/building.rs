@@ -9,13 +9,13 @@ use super::Engine;
 use super::committing::pack;
 use super::difference::Ignored;
 use crate::container::{CommitError, ContainerId, ContainerState, OverlayDirectories};
-use crate::image::pack::{Choice, Packer};
+use crate::image::pack::Packer;
 use crate::image::steps::{NewStep, bare_configuration};
 use crate::image::{self, Image, ImageStore};
 
 impl Engine {
-    /// Makes the image of a build step from a container that does not run, and keeps it under a pin. `latest`: files that are newer
-    /// get this time, in seconds since 1970.
+    /// Makes the image of a build step from a container that does not run, and keeps it under a pin. `mount_points`: paths without
+    /// links and without a leading slash. They and their parents are left out where the start made them and they are empty.
     ///
     /// # Errors
     /// If there is no such container, or its changes cannot be read or stored.
@@ -24,7 +24,7 @@ impl Engine {
         id: &ContainerId,
         pin: String,
         description: String,
-        latest: Option<i64>,
+        mount_points: Vec<PathBuf>,
     ) -> Result<Image, CommitError> {
         let slot = self.slot(id).ok_or_else(|| CommitError::Missing { id: id.clone() })?;
         // Its layer is not removed meanwhile.
@@ -37,11 +37,11 @@ impl Engine {
             let _guard = guard;
             engine.mount_layers(&record).map_err(image::CommitError::Changes)?;
             let targets: Vec<PathBuf> =
-                record.config.mounts.iter().map(|mount| mount.target.trim_matches('/').into()).collect();
-            let ignored = Ignored { start: record.starts > 0, targets: &targets };
+                mount_points.iter().flat_map(|path| path.ancestors()).map(PathBuf::from).collect();
+            let ignored = Ignored { start: record.starts > 0, marks: false, targets: &targets };
             let image = record.image_digest.parse().map_err(|_| CommitError::Interrupted)?;
             let changes = Changes { image: &image, overlay: &record.overlay, ignored };
-            Ok(changes.make_step(engine.images(), (&pin, &description), latest)?)
+            Ok(changes.make_step(engine.images(), (&pin, &description))?)
         };
         tokio::task::spawn_blocking(work).await.map_err(|_| CommitError::Interrupted)?
     }
@@ -61,17 +61,8 @@ impl Changes<'_> {
         &self,
         images: &ImageStore,
         (pin, description): (&str, &str),
-        latest: Option<i64>,
     ) -> Result<Image, image::CommitError> {
-        let mut layer = |packer: &mut Packer<&mut dyn Write>| {
-            if let Some(latest) = latest {
-                packer.edit(Box::new(move |entry| {
-                    entry.modified = entry.modified.min((latest, 0));
-                    Choice::Write
-                }));
-            }
-            pack(packer, self.overlay, self.ignored)
-        };
+        let mut layer = |packer: &mut Packer<&mut dyn Write>| pack(packer, self.overlay, self.ignored);
         let parts = std::slice::from_ref(self.image);
         images.make_step(&NewStep { pin, description, parts, configuration: &bare_configuration }, Some(&mut layer))
     }

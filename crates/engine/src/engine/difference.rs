@@ -36,8 +36,7 @@ const FEWEST_NAMES: usize = 128;
 /// On a directory that hides what the image has there.
 const OPAQUE: &CStr = c"trusted.overlay.opaque";
 /// Where the start of a container makes what is mounted there. It is no change of the container's.
-const MOUNTED: [&str; 13] = [
-    "/.dockerenv",
+const MOUNTED: [&str; 11] = [
     "/dev",
     "/dev/console",
     "/dev/mqueue",
@@ -45,12 +44,13 @@ const MOUNTED: [&str; 13] = [
     "/dev/shm",
     "/etc/hostname",
     "/etc/hosts",
-    "/etc/mtab",
     "/etc/resolv.conf",
     "/proc",
     "/sys",
     "/etc",
 ];
+/// What the start also makes, except for a build step.
+const MARKS: [&str; 2] = [".dockerenv", "etc/mtab"];
 
 impl Engine {
     /// Tells how a container's file system differs from its image, path by path: what is in a directory comes after it, in order
@@ -108,13 +108,15 @@ pub(super) fn differences<E>(
 pub(super) struct Ignored<'a> {
     /// What the start of a container makes.
     pub start: bool,
+    /// [`MARKS`].
+    pub marks: bool,
     /// Empty files and directories at these paths, without a leading slash, if the image has nothing there.
     pub targets: &'a [PathBuf],
 }
 
 impl Default for Ignored<'_> {
     fn default() -> Self {
-        Self { start: true, targets: &[] }
+        Self { start: true, marks: true, targets: &[] }
     }
 }
 
@@ -199,6 +201,7 @@ impl<E> Walk<'_, E> {
         }
         let is_target = before.is_none() && self.ignored.targets.iter().any(|target| target == path);
         let is_mounted = is_target
+            || self.ignored.marks && MARKS.iter().any(|mark| Path::new(mark) == path)
             || self.ignored.start
                 && MOUNTED.iter().any(|mounted| Path::new(mounted).strip_prefix("/").is_ok_and(|one| one == path));
         // Alone, without what may be in it: a directory is copied up for the sake of that.
@@ -208,7 +211,9 @@ impl<E> Walk<'_, E> {
                 (Difference::Added, !(is_mounted && (metadata.is_dir() || metadata.len() == 0 || is_link)))
             }
             Some(before) if metadata.is_dir() && before.is_dir() => {
-                (Difference::Changed, !is_mounted && !is_same(before, metadata))
+                // A new mount point changes the time of its directory, but never the owner or mode.
+                let is_same = if is_mounted { access(before) == access(metadata) } else { is_same(before, metadata) };
+                (Difference::Changed, !is_same)
             }
             Some(before) => (Difference::Changed, !(is_mounted && before.is_dir())),
         };
@@ -298,10 +303,12 @@ fn is_whiteout(metadata: &Metadata) -> bool {
     metadata.file_type().is_char_device() && metadata.rdev() == 0
 }
 
+fn access(metadata: &Metadata) -> (u32, u32, u32) {
+    (metadata.mode(), metadata.uid(), metadata.gid())
+}
+
 fn is_same(before: &Metadata, now: &Metadata) -> bool {
-    let of = |metadata: &Metadata| {
-        (metadata.mode(), metadata.uid(), metadata.gid(), metadata.mtime(), metadata.mtime_nsec())
-    };
+    let of = |metadata: &Metadata| (access(metadata), metadata.mtime(), metadata.mtime_nsec());
     of(before) == of(now)
 }
 

@@ -118,19 +118,13 @@ impl ImageFiles {
         Files::new(self.root.as_fd())
     }
 
-    /// Makes the image of a build step from the changes, and keeps it. `step`: its pin and its description. `latest`: files
-    /// that are newer get this time, in seconds since 1970. Blocking.
+    /// Makes the image of a build step from the changes, and keeps it. `step`: its pin and its description. Blocking.
     ///
     /// # Errors
     /// If the changes cannot be read or stored.
-    pub fn make_step(
-        &self,
-        images: &ImageStore,
-        step: (&str, &str),
-        latest: Option<i64>,
-    ) -> Result<Image, image::CommitError> {
-        let ignored = Ignored { start: false, targets: &[] };
-        Changes { image: &self.image, overlay: &self.overlay, ignored }.make_step(images, step, latest)
+    pub fn make_step(&self, images: &ImageStore, step: (&str, &str)) -> Result<Image, image::CommitError> {
+        let ignored = Ignored { start: false, marks: false, targets: &[] };
+        Changes { image: &self.image, overlay: &self.overlay, ignored }.make_step(images, step)
     }
 }
 

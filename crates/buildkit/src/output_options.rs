@@ -1,0 +1,179 @@
+//! Pure. The attributes of an `--output`. Each has its effect, or a warning.
+
+use std::collections::{BTreeMap, HashMap};
+
+use stack_dockerfile::parse_platform;
+use stack_images::{LayerCompression, StepFormat};
+use stack_oci::Platform;
+
+/// The attributes of an output.
+#[derive(Debug, Default)]
+pub struct OutputOptions {
+    pub push: bool,
+    /// The registry and the host get no tag.
+    pub push_by_digest: bool,
+    /// `tar=false`: an OCI image layout in a directory.
+    pub is_directory: bool,
+    pub index_annotations: BTreeMap<String, String>,
+    /// Names and values, for one platform or for all.
+    annotations: Vec<(Option<Platform>, String, String)>,
+    compression: Option<LayerCompression>,
+    /// The layers of the base image get the compression, too.
+    force_compression: bool,
+    /// About attributes without an effect.
+    pub warnings: Vec<String>,
+}
+
+/// What a build has made.
+#[derive(Debug, Clone, Copy)]
+pub struct Exported {
+    pub platforms: usize,
+    pub has_index: bool,
+    pub source_date_epoch: Option<i64>,
+}
+
+fn flag(name: &str, value: &str) -> Result<bool, String> {
+    match value.to_ascii_lowercase().as_str() {
+        "" | "1" | "t" | "true" => Ok(true),
+        "0" | "f" | "false" => Ok(false),
+        _ => Err(format!("the output has `{name}={value}`: expected true or false")),
+    }
+}
+
+fn compression(attributes: &HashMap<String, String>, is_forced: bool) -> Result<Option<LayerCompression>, String> {
+    let given = attributes.get("compression-level");
+    let level = |default: u8, max: u8| match given {
+        None => Ok(default),
+        Some(text) => (text.parse().ok().filter(|level| *level <= max))
+            .ok_or_else(|| format!("the output has `compression-level={text}`: expected 0 to {max}")),
+    };
+    Ok(match attributes.get("compression").map_or("gzip", String::as_str) {
+        "gzip" if given.is_none() && !is_forced => None,
+        "gzip" => Some(LayerCompression::Gzip(level(6, 9)?)),
+        "zstd" => Some(LayerCompression::Zstd(level(3, 22)?)),
+        "uncompressed" => Some(LayerCompression::None),
+        other => return Err(format!("`compression={other}` is not supported: use gzip, zstd or uncompressed")),
+    })
+}
+
+impl OutputOptions {
+    /// Reads the attributes of an output of a type. The error is for people.
+    pub fn read(kind: &str, attributes: &HashMap<String, String>, exported: Exported) -> Result<Self, String> {
+        let mut options = Self::default();
+        let (is_stored, is_archive) = (matches!(kind, "moby" | "image"), matches!(kind, "oci" | "docker"));
+        let is_image = is_stored || is_archive;
+        for (name, value) in attributes.iter().collect::<BTreeMap<_, _>>() {
+            let mut unused = None;
+            match name.as_str() {
+                // buildx adds them by itself. Names are read with the image.
+                "name" | "attestation-inline" | "buildinfo-attrs" | "prefer-image-digest" | "unpack" => {}
+                "push" if is_stored => options.push = flag(name, value)?,
+                "push-by-digest" if is_stored => options.push_by_digest = flag(name, value)?,
+                // The host finds each image by its digest.
+                "name-canonical" if is_stored => {}
+                "tar" if is_archive => options.is_directory = !flag(name, value)?,
+                "compression" | "compression-level" if is_image => {}
+                "force-compression" if is_image => options.force_compression = flag(name, value)?,
+                "oci-mediatypes" => unused = (!flag(name, value)?).then_some("images always have OCI media types"),
+                "store" => {
+                    unused = (!flag(name, value)?).then_some("the host keeps the image; remove it with `docker rmi`")
+                }
+                "rewrite-timestamp" => {
+                    let differs = flag(name, value)? != exported.source_date_epoch.is_some();
+                    unused = differs.then_some("times are rewritten exactly with the build argument SOURCE_DATE_EPOCH");
+                }
+                "source-date-epoch" => {
+                    let differs = value.parse().ok() != exported.source_date_epoch;
+                    unused = differs.then_some("use the build argument SOURCE_DATE_EPOCH");
+                }
+                "platform-split" => {
+                    let differs = flag(name, value)? != (exported.platforms > 1);
+                    unused = differs.then_some("several platforms have a directory each, and a single one has none");
+                }
+                "registry.insecure" => {
+                    unused = flag(name, value)?.then_some("stackd.toml names the insecure registries")
+                }
+                _ if is_image && name.starts_with("annotation") => {
+                    unused = options.annotate(name, value, exported.has_index && kind != "docker")?;
+                }
+                _ => unused = Some("this type of output does not have it"),
+            }
+            options.warnings.extend(unused.map(|reason| format!("the output option `{name}` has no effect: {reason}")));
+        }
+        if is_image {
+            options.compression = compression(attributes, options.force_compression)?;
+        }
+        Ok(options)
+    }
+
+    /// Reads `annotation[-LEVEL][[PLATFORM]].NAME`. Answers the reason if it has no effect.
+    fn annotate(&mut self, key: &str, value: &str, has_index: bool) -> Result<Option<&'static str>, String> {
+        let (level, name) = key.split_once('.').ok_or_else(|| format!("the annotation `{key}` has no name"))?;
+        let (level, platform) = match level.strip_suffix(']').and_then(|level| level.split_once('[')) {
+            Some((level, text)) => {
+                (level, Some(parse_platform(text, &Platform::of_this_host()).map_err(|error| error.to_string())?))
+            }
+            None => (level, None),
+        };
+        match level {
+            "annotation" | "annotation-manifest" => {
+                self.annotations.push((platform, name.to_owned(), value.to_owned()))
+            }
+            "annotation-index" if has_index => _ = self.index_annotations.insert(name.to_owned(), value.to_owned()),
+            "annotation-index" => {
+                return Ok(Some("one platform without attestations has no index; annotate the manifest"));
+            }
+            _ => return Ok(Some("use the level `manifest` or `index`")),
+        }
+        Ok(None)
+    }
+
+    /// Whether the images need other manifests than the build made.
+    pub fn changes_manifests(&self) -> bool {
+        self.compression.is_some() || !self.annotations.is_empty()
+    }
+
+    /// The format of the image of a platform, whose base image has so many layers.
+    pub fn format(&self, platform: &Platform, base_layers: usize) -> StepFormat {
+        let own = self.annotations.iter().filter(|(only, ..)| only.as_ref().is_none_or(|only| only == platform));
+        StepFormat {
+            annotations: own.map(|(_, name, value)| (name.clone(), value.clone())).collect(),
+            compression: self.compression,
+            unchanged_layers: if self.force_compression { 0 } else { base_layers },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn read(kind: &str, name: &str, value: &str) -> Result<OutputOptions, String> {
+        let exported = Exported { platforms: 1, has_index: false, source_date_epoch: None };
+        OutputOptions::read(kind, &[(name.to_owned(), value.to_owned())].into(), exported)
+    }
+
+    #[test]
+    fn annotations_can_be_for_one_platform() {
+        let options = read("oci", "annotation-manifest[linux/arm64].a.b", "c").unwrap();
+        let of = |text| options.format(&parse_platform(text, &Platform::of_this_host()).unwrap(), 0).annotations;
+        assert_eq!(of("linux/arm64")["a.b"], "c");
+        assert!(of("linux/amd64").is_empty());
+    }
+
+    #[test]
+    fn no_option_is_ignored_silently() {
+        for (kind, name, value) in [
+            ("image", "annotation-index.a", "b"),
+            ("image", "oci-mediatypes", "false"),
+            ("image", "rewrite-timestamp", "true"),
+            ("local", "compression", "zstd"),
+            ("oci", "unknown", "1"),
+        ] {
+            assert!(read(kind, name, value).unwrap().warnings[0].contains(name));
+        }
+        for (name, value) in [("compression", "estargz"), ("compression-level", "10"), ("push", "maybe")] {
+            assert!(read("image", name, value).unwrap_err().contains(value));
+        }
+    }
+}
