@@ -50,9 +50,15 @@ const ABILITIES: &[&str] = &[
     "gateway.solve.evaluate",
     "gateway.warnings",
 ];
-/// What outputs may do.
-const OUTPUTS: &[&str] =
-    &["exporter.image.attestations", "exporter.multiple", "exporter.sourcedateepoch", "gc.freespacefilter"];
+/// What outputs may do. Without `cache.gha` and `cache.s3`, buildx would drop these caches before the host can warn about them.
+const OUTPUTS: &[&str] = &[
+    "exporter.image.attestations",
+    "exporter.multiple",
+    "exporter.sourcedateepoch",
+    "gc.freespacefilter",
+    "cache.gha",
+    "cache.s3",
+];
 
 /// The service.
 pub struct Service(pub Arc<Shared>);

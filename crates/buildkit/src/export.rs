@@ -10,7 +10,7 @@ use serde_json::json;
 use stack_build::{BuildError, Built};
 use stack_images::{Bundle, CommitError, Image, ImageStore, Reference};
 use stack_oci::Digest;
-use stack_oci::document::{MANIFEST_LIMIT, OCI_INDEX, OCI_MANIFEST};
+use stack_oci::document::{OCI_INDEX, OCI_MANIFEST};
 use tonic::Status;
 
 use crate::job::Job;
@@ -152,12 +152,9 @@ async fn one(
         answer.extend(described_image(shared, &built.image));
     }
     if matches!(kind, "moby" | "image") {
-        publish(shared, job, built, if options.push_by_digest { &[] } else { &names }, vertex).await?;
+        publish(shared, job, built, &names, vertex).await?;
         if options.push {
-            let digest = bundle.as_ref().map_or(&built.image.digest, |bundle| &bundle.digest);
-            let place = |name: &Reference| if options.push_by_digest { name.only(digest) } else { name.clone() };
-            let names: Vec<Reference> = names.iter().map(place).collect();
-            push(shared, job, &names, (&built.image, bundle.as_ref()), vertex).await?;
+            push(shared, job, &names, bundle.as_ref(), vertex).await?;
         }
         return Ok(answer);
     }
@@ -238,7 +235,7 @@ async fn push(
     shared: &Shared,
     job: &Job,
     names: &[Reference],
-    (image, bundle): (&Image, Option<&Bundle>),
+    bundle: Option<&Bundle>,
     vertex: &str,
 ) -> Result<(), BuildError> {
     let session = shared.sessions.get(&job.session).await;
@@ -252,10 +249,6 @@ async fn push(
         let images = shared.builder.engine().images();
         let pushed = match bundle {
             Some(bundle) => bundle.push(name, credentials).await,
-            None if name.digest().is_some() => {
-                let text = images.read_blob(&image.digest, MANIFEST_LIMIT).map_err(CommitError::from)?;
-                images.push_manifest(name, credentials, &blobs(images, image)?, (OCI_MANIFEST, &text)).await
-            }
             None => images.push(name, false, credentials, &|_| {}).await.map(drop),
         };
         pushed.map_err(|error| BuildError::Client {

@@ -10,8 +10,6 @@ use stack_oci::Platform;
 #[derive(Debug, Default)]
 pub struct OutputOptions {
     pub push: bool,
-    /// The registry and the host get no tag.
-    pub push_by_digest: bool,
     /// `tar=false`: an OCI image layout in a directory.
     pub is_directory: bool,
     pub index_annotations: BTreeMap<String, String>,
@@ -68,7 +66,10 @@ impl OutputOptions {
                 // buildx adds them by itself. Names are read with the image.
                 "name" | "attestation-inline" | "buildinfo-attrs" | "prefer-image-digest" | "unpack" => {}
                 "push" if is_stored => options.push = flag(name, value)?,
-                "push-by-digest" if is_stored => options.push_by_digest = flag(name, value)?,
+                // A warning would come too late for the tag that the push replaces.
+                "push-by-digest" if flag(name, value)? => {
+                    return Err("`push-by-digest` is not supported: push with a tag of its own".to_owned());
+                }
                 // The host finds each image by its digest.
                 "name-canonical" if is_stored => {}
                 "tar" if is_archive => options.is_directory = !flag(name, value)?,

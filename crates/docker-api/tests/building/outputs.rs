@@ -48,7 +48,9 @@ fn layouts_and_registries_get_annotations_and_compression() {
         assert!(!output.contains("WARN"), "{output}");
         assert_eq!(cli("run --rm plain").await, "a\nb\n");
         let registry = Registry::start().expect("a registry");
-        for (repository, option) in [("digest", "push-by-digest=true"), ("tag", "compression=zstd")] {
+        for (repository, option) in
+            [("plain", "compression=uncompressed,force-compression=true"), ("zstd", "compression=zstd")]
+        {
             let name = format!("{}/{repository}", registry.address());
             cli(&format!("{build} --annotation k=pushed -o type=image,name={name},push=true,{option} .")).await;
             let descriptor = &read(&project, "facts")["containerimage.descriptor"];
@@ -59,7 +61,7 @@ fn layouts_and_registries_get_annotations_and_compression() {
                 text.contains(r#""k":"pushed""#) && descriptor["size"] == text.trim_end().len(),
                 "{descriptor} {text}"
             );
-            assert_eq!(served.engine.images().get(&name).is_ok(), repository == "tag");
+            assert_eq!(cli(&format!("run --rm {name}")).await, "a\nb\n");
         }
         let id = cli("images -q plain").await;
         assert_eq!(cli(&format!("run --rm {}", id.trim())).await, "a\nb\n", "one id with three manifests");
@@ -90,10 +92,14 @@ fn the_gateway_frontends_and_filters_are_known() {
         let text = "# syntax=example.invalid/other\nFROM box:1\n\
                     RUN --mount=type=cache,target=/c ip route | grep \"via $(grep gate /etc/hosts | cut -f 1) \"\n";
         let project = Project::new(&served, "options", &[("Dockerfile", text)]);
-        let output =
-            docker(&served, &project, &["build", "--add-host=gate:host-gateway", "--cache-to=type=s3", "."]).await;
+        let output = docker(
+            &served,
+            &project,
+            &["build", "--add-host=gate:host-gateway", "--cache-to=type=gha,url=http://127.0.0.1:1,token=none", "."],
+        )
+        .await;
         let warning = "the frontend `example.invalid/other` is not supported";
-        assert!(output.contains(warning) && output.contains("type=s3` has no effect"), "{output}");
+        assert!(output.contains(warning) && output.contains("type=gha` has no effect"), "{output}");
         let kinds = async || served.get("/system/df").await["BuildCache"].to_string();
         docker(&served, &project, &["builder", "prune", "-f", "--min-free-space", "1mb"]).await;
         assert!(kinds().await.contains("exec.cachemount"));

@@ -183,6 +183,9 @@ impl StagePlan<'_, '_> {
     pub(super) fn expose(&mut self, instruction: &Instruction, ports: &[String]) -> Result<(), Fault> {
         let rules = Rules::arguments(self.builder.dockerfile.directives.escape);
         let mut exposed = Vec::new();
+        // Docker has them in this order in the history.
+        let mut ports = Vec::from_iter(ports);
+        ports.sort();
         for written in ports {
             for port in self.expand_with(instruction, written, rules)?.words {
                 let parsed =

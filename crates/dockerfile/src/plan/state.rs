@@ -68,6 +68,13 @@ impl State {
         Ok(state)
     }
 
+    /// A stage without a base image.
+    fn scratch(root: Option<NodeId>, platform: Platform) -> Result<Self, PlanError> {
+        let mut image = ImageConfiguration::empty(&platform);
+        image.config.working_dir = "/".to_owned();
+        Self::new(root, image, platform)
+    }
+
     /// Sets a variable of commands, and perhaps of the image.
     pub(super) fn set(&mut self, name: &str, value: &str, in_image: bool) -> Result<(), PlanError> {
         if in_image {
@@ -213,7 +220,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
         let name = if dockerfile.stages.len() == 1 { String::new() } else { name };
         let platform = base.platform.clone();
         let state = match &base.source {
-            Source::Scratch => State::new(None, ImageConfiguration::empty(&platform), platform)?,
+            Source::Scratch => State::scratch(None, platform)?,
             Source::Stage(above) => {
                 let above = done.get(*above).and_then(Option::as_ref).ok_or(PlanError::TooLarge)?;
                 let mut state = above.clone();
@@ -227,7 +234,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
             Source::Files(name) => {
                 let description = format!("[context {name}] FROM {name}");
                 let root = context_layer(builder, name, About { description, span: stage.span, ignore_cache })?;
-                let mut state = State::new(Some(root), ImageConfiguration::empty(&platform), platform)?;
+                let mut state = State::scratch(Some(root), platform)?;
                 state.layers.push(root);
                 state.image.history.push(History {
                     created_by: Some(format!("COPY --from={name} / / # buildkit")),
