@@ -296,7 +296,7 @@ impl ImageStore {
         let config = sources.document(&self.inner, &manifest.config.digest, CONFIGURATION_LIMIT, false).await?;
         let parsed = parse_configuration(&manifest.config.digest, &config, manifest.layers.len())?;
         let architecture = parsed.document.architecture().to_string();
-        if architecture != self.inner.platform.architecture {
+        if architecture != self.inner.platform.architecture && architecture != "unknown" {
             // A single image without an index is what was asked for; emulation may run it.
             tracing::warn!(%reference, architecture, "the image is for another architecture than this host's");
         }

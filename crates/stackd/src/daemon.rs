@@ -526,7 +526,7 @@ impl Daemon {
             able.map(drop),
         )
         .map_err(|error| format!("the keys for encrypted networks: {error}"))?;
-        self.tasks.spawn(relative.clone().run(Arc::clone(&wake), self.stop.clone()));
+        self.member_tasks.spawn(relative.clone().run(Arc::clone(&wake), self.member_tasks.token()));
         let host = Arc::new(EngineHost::new(
             relative,
             tunnels,
