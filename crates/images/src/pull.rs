@@ -476,7 +476,7 @@ pub(super) async fn current(session: &Session<'_>, tag: &str) -> Result<Option<D
     match session.head_manifest(tag).await {
         Err(error @ PullError::Registry { .. }) if !error.is_retryable() => Ok(None),
         // The registry explains its limit in a body, which only GET has.
-        Err(PullError::RateLimited { .. }) => Ok(None),
+        Err(error) if error.is_prompt_rate_limit() => Ok(None),
         answer => answer,
     }
 }

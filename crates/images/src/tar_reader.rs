@@ -396,8 +396,12 @@ impl<R: Read> TarReader<R> {
         (self.data_left, self.padding) = (0, 0);
         let skipped = io::copy(&mut (&mut self.reader).take(wanted), &mut io::sink()).map_err(TarError::Read)?;
         self.position += skipped;
-        // Docker's CLI and umoci end an archive with the last byte of its last file.
-        if skipped < content { Err(TarError::Truncated { position: self.position }) } else { Ok(()) }
+        // Docker's CLI and umoci end an archive with the last byte of its last file. A part of the padding is a cut.
+        if skipped != content && skipped != wanted {
+            Err(TarError::Truncated { position: self.position })
+        } else {
+            Ok(())
+        }
     }
 
     fn fill(&mut self, bytes: &mut [u8]) -> Result<(), TarError> {

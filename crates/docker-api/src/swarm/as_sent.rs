@@ -14,11 +14,12 @@ use super::{constraint, describe};
 /// A JSON object: the values by their JSON pointers.
 pub const LABEL: &str = "stack.docker.as-sent";
 
-/// What the cluster makes of the value at a pointer; `None`: it has no other form.
+/// What the cluster makes of the value at a pointer. Null: it is left out. `None`: it has no other form.
 fn normal_form(pointer: &str, sent: &Value) -> Option<Value> {
     Some(match pointer.split('/').skip(1).collect::<Vec<_>>().as_slice() {
         // A counter of the client. Only its changes have an effect.
         ["TaskTemplate", "ForceUpdate"] => 0.into(),
+        [_, "RestartPolicy", "Window"] if *sent == 0 => Value::Null,
         [.., "Delay" | "Monitor" | "Window" | "StopGracePeriod" | "NanoCPUs"]
         | [.., "Healthcheck", "Interval" | "Timeout" | "StartPeriod" | "StartInterval"] => {
             sent.as_u64()?.checked_next_multiple_of(1_000_000)?.into()
@@ -65,10 +66,15 @@ pub fn restore(normal: &ServiceSpec, labels: &Words) -> Option<ServiceSpec> {
     let noted: BTreeMap<String, Value> = serde_json::from_str(labels.get(LABEL)?).ok()?;
     let mut document = serde_json::to_value(normal).ok()?;
     for (pointer, sent) in noted {
-        if let Some(value) = document.pointer_mut(&pointer)
-            && normal_form(&pointer, &sent).as_ref() == Some(value)
-        {
+        if normal_form(&pointer, &sent).as_ref() != Some(document.pointer(&pointer).unwrap_or(&Value::Null)) {
+            continue;
+        }
+        if let Some(value) = document.pointer_mut(&pointer) {
             *value = sent;
+        } else if let Some((parent, key)) = pointer.rsplit_once('/')
+            && let Some(Value::Object(members)) = document.pointer_mut(parent)
+        {
+            members.insert(key.to_owned(), sent);
         }
     }
     serde_json::from_value(document).ok()

@@ -119,6 +119,7 @@ fn a_change_of_one_field_leaves_all_others() {
 fn a_spec_comes_back_as_it_was_sent() {
     let sent = [
         ("/TaskTemplate/ForceUpdate", json!(3)),
+        ("/TaskTemplate/RestartPolicy/Window", json!(0)),
         ("/UpdateConfig/Delay", json!(5)),
         ("/UpdateConfig/MaxFailureRatio", json!(0.3333)),
         ("/TaskTemplate/Resources/Limits/NanoCPUs", json!(3_500_000)),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use super::credential_program::HelperError;
+use super::session::LONGEST_PAUSE;
 use crate::content::store::ContentError;
 use crate::layer::LayerError;
 use crate::records::RecordError;
@@ -201,6 +202,11 @@ impl PullError {
             | Self::Document(_)
             | Self::TooNested { .. } => false,
         }
+    }
+
+    /// Whether it is a rate limit that the retries did not wait for, so that another request costs little time.
+    pub(crate) fn is_prompt_rate_limit(&self) -> bool {
+        matches!(self, Self::RateLimited { retry_after, .. } if retry_after.is_zero() || *retry_after > LONGEST_PAUSE)
     }
 
     /// What to do about it.

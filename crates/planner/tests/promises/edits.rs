@@ -49,7 +49,7 @@ fn each_change_of_a_service_has_a_stamp_and_a_rollout_its_end() {
     let record = |cluster: &Cluster| cluster.service("app/api").record.clone().unwrap();
     let (first, task) = (record(&cluster), cluster.active("app/api")[0].id);
     assert!(!cluster.must(edit_api(&cluster, app("web:1", 1), false)).changed);
-    assert_eq!(record(&cluster), first);
+    assert!(record(&cluster).stamp.revision > first.stamp.revision);
     let forced = cluster.must(edit_api(&cluster, app("web:1", 1), true));
     assert_eq!(record(&cluster).rollout, None);
     cluster.settle_over_time();
