@@ -183,6 +183,8 @@ impl Engine {
                 _ => 128,
             };
             exec.end(Some(code));
+            let command = exec.config.arguments.join(" ");
+            self.tell(&exec.container, EventKind::ExecStarted { exec: id.clone(), command });
             self.tell(&exec.container, EventKind::ExecEnded { exec: id.clone(), code: Some(code) });
         }
         result

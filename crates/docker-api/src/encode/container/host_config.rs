@@ -65,6 +65,11 @@ pub fn host_config(subject: &Subject) -> HostConfig {
         ipc_mode: asked.ipc_mode.filter(|mode| mode == "shareable").or(found.ipc_mode),
         isolation: asked.isolation,
         mounts: asked.mounts.filter(|mounts| !mounts.is_empty()),
+        // It stays after a disconnection from that network.
+        network_mode: asked
+            .network_mode
+            .filter(|mode| !["", "default"].contains(&mode.as_str()) && !mode.starts_with("container:"))
+            .or(found.network_mode),
         // Zero, where an update has taken a limit away.
         pids_limit: found.pids_limit.or(asked.pids_limit.filter(|limit| *limit == 0)),
         port_bindings: asked.port_bindings,
