@@ -28,8 +28,11 @@ const LIST: &[Deliberate] = &[
     },
     Deliberate {
         keys: &["status.cp-"],
-        when: |found, _| docker_says(found, "path escapes from parent"),
-        reason: "Docker cannot copy if a mount lies behind an absolute link such as /var/run",
+        when: |found, _| {
+            docker_says(found, "path escapes from parent")
+                || (docker_says(found, "openat etc/") && docker_says(found, "read-only"))
+        },
+        reason: "Docker cannot copy if a mount lies behind an absolute link such as /var/run, or if /etc is read-only",
     },
     Deliberate {
         keys: &["status.", "State."],
@@ -88,6 +91,77 @@ const LIST: &[Deliberate] = &[
         when: |found, _| without(&found.docker, "\"BASE\"") == found.ours,
         reason: "an unset variable is missing in a committed image: the image specification has no names without values",
     },
+    Deliberate {
+        keys: &["status.", "State."],
+        when: |found, _| docker_says(found, "kernel.domainname"),
+        reason: "with the host's UTS namespace a domain name goes only into /etc/hosts; Docker fails to start",
+    },
+    Deliberate {
+        keys: &["status.create", "State.Status"],
+        when: |found, _| {
+            found.notes[0].contains("Duplicate mount point") || found.notes[0].contains("No such container")
+        },
+        reason: "a tmpfs on the target of another mount, and the namespace of a missing container, are refused at the creation",
+    },
+    Deliberate {
+        keys: &["status.create", "State.Status"],
+        when: |found, _| docker_says(found, "Cannot mkdir"),
+        reason: "a creation does not mount the image, so a file as the working directory fails at the start",
+    },
+    Deliberate {
+        keys: &["status.volume-rm"],
+        when: |found, case| found.ours == "404" && has_duplicate_target(case),
+        reason: "a refused creation leaves no volumes",
+    },
+    Deliberate {
+        keys: &["State.Status"],
+        when: |found, case| {
+            found.ours == "running"
+                && case.contains("RestartPolicy")
+                && (found.step.ends_with("kill 10") || found.step.ends_with("kill SIGINT"))
+        },
+        reason: "only SIGKILL and the stop signal turn the restart policy off; in Docker a signal for a reload does, too",
+    },
+    Deliberate {
+        keys: &["status.connect"],
+        when: |found, _| found.docker == "200" && found.notes[0].contains("already exists"),
+        reason: "a second connection to a network is refused also for a stopped container",
+    },
+    Deliberate {
+        keys: &["status.update"],
+        when: |found, _| found.ours == "404" && found.docker == "400",
+        reason: "a missing container is reported before a wrong body",
+    },
+    Deliberate {
+        keys: &["status.update", "event.update"],
+        when: |found, case| {
+            found.notes[0].contains("always set the Memory limit")
+                || (found.aspect() == "event.update"
+                    && found.ours.len() < found.docker.len()
+                    && has_command(case, &["/update", "MemorySwap=2"]))
+        },
+        reason: "an update to a swap limit without a memory limit is refused; Docker stores it, or fails and sends an event",
+    },
+    Deliberate {
+        keys: &["status.update"],
+        when: |found, _| found.ours == "200" && docker_says(found, "Nano CPUs cannot be updated"),
+        reason: "an update of --cpus replaces a CPU quota",
+    },
+    Deliberate {
+        keys: &["exec.ExitCode"],
+        when: |found, _| found.ours == "126" && found.step.contains("WorkingDir=\"/etc/passwd"),
+        reason: "an exec in a file as its working directory ends with 126: nothing is missing",
+    },
+    Deliberate {
+        keys: &["Config.Hostname"],
+        when: |found, _| found.step.contains("NetworkMode=\"container:"),
+        reason: "a container on the network of another has its host name from the creation on, not only from the start",
+    },
+    Deliberate {
+        keys: &["State.ExitCode", "wait.StatusCode"],
+        when: |found, case| found.ours == "128" && case.contains("=\"container:"),
+        reason: "a failed start has its own exit code; Docker can keep an earlier one",
+    },
     // Containers: events.
     Deliberate {
         keys: &["event.exec_"],
@@ -100,13 +174,52 @@ const LIST: &[Deliberate] = &[
         reason: "a paused container that is thawed for its end always sends `unpause`",
     },
     Deliberate {
-        keys: &["event.die"],
-        when: |found, _| {
-            [" 126", " 127", " 128"].iter().fold(found.ours.clone(), |all, code| without(&all, code)) == found.docker
-        },
-        reason: "a failed start sends `die` with its exit code, so that monitors see it",
+        keys: &["event.die", "event.exec_die"],
+        when: |found, _| without_failed_starts(&found.ours) == without_failed_starts(&found.docker),
+        reason: "a failed start sends `die` or `exec_die` with its exit code, so that monitors see it",
     },
     // Containers: the view from inside.
+    Deliberate {
+        keys: &["inside.file", "cp-out"],
+        when: |found, _| {
+            ["/hosts", "/hostname", "/resolv.conf", "/file", "/seed"].iter().any(|name| found.key.ends_with(name))
+                && [("-rw-r--r-- 0:0", "-rwxr-xr-x 0:0"), ("Regular 644 0:0 ", "Regular 755 0:0 ")]
+                    .contains(&(&found.ours, &found.docker))
+        },
+        reason: "an empty file that is made as a mount point is not executable",
+    },
+    Deliberate {
+        keys: &["inside.process.G", "status.", "State.", "exec.ExitCode"],
+        when: |found, case| {
+            mounts_etc(case) && (found.key.starts_with("inside.") || found.notes[0].contains("find the user"))
+        },
+        reason: "users and groups come from the files that the container sees; Docker reads those of the image below a mount",
+    },
+    Deliberate {
+        keys: &["inside.file /etc/mtab"],
+        when: |found, case| found.ours.is_empty() && mounts_etc(case) && case.contains("/archive"),
+        reason: "/etc/mtab is made at the start, so a volume on /etc that an earlier copy has filled lacks it",
+    },
+    Deliberate {
+        keys: &["inside.mount"],
+        when: |found, _| {
+            found.ours.starts_with("tmpfs")
+                && ["750", "755", "2775"]
+                    .iter()
+                    .any(|mode| found.ours.replace(&format!(",mode={mode}"), "") == found.docker)
+        },
+        reason: "the inherited mode of a tmpfs is a mount option, and not a later chmod",
+    },
+    Deliberate {
+        keys: &["inside.file"],
+        when: |found, case| found.ours.starts_with("drwx------") && case.contains("mode=700"),
+        reason: "`mode=` of a tmpfs counts also where the image has the directory",
+    },
+    Deliberate {
+        keys: &["inside.file /mnt", "inside.file /new", "inside.file ."],
+        when: |found, _| found.ours.replace("drwxrwxrwt", "drwxr-xr-x") == found.docker,
+        reason: "a tmpfs on a new directory is 1777 at each start; in Docker only at the first",
+    },
     Deliberate {
         keys: &["inside.hosts"],
         when: |found, _| without(&found.ours, "127.0.1.1\t") == found.docker,
@@ -132,7 +245,7 @@ const LIST: &[Deliberate] = &[
     },
     Deliberate {
         keys: &["inside.process.SigIgn"],
-        when: |found, _| found.ours.starts_with("000000000") && found.ours.get(9..) == found.docker.get(9..),
+        when: |found, _| found.ours == found.docker.replace("000000018", "000000000").replace("000000008", "000000000"),
         reason: "signals 32 and 33 are never ignored; Docker passes on what it has inherited",
     },
     Deliberate {
@@ -154,6 +267,23 @@ fn has_command(case: &str, parts: &[&str]) -> bool {
 /// The values of a fact, except those that contain `part`.
 fn without(values: &str, part: &str) -> String {
     values.split(" | ").filter(|value| !value.contains(part)).collect::<Vec<_>>().join(" | ")
+}
+
+fn without_failed_starts(events: &str) -> String {
+    [" 126", " 127", " 128"].iter().fold(events.to_owned(), |all, code| without(&all, code))
+}
+
+/// The paths in the options of a command.
+fn paths(line: &str) -> impl Iterator<Item = &str> {
+    line.split(['"', ':']).filter(|word| word.starts_with('/')).map(|path| path.trim_end_matches('/'))
+}
+
+fn mounts_etc(case: &str) -> bool {
+    paths(case).any(|path| path == "/etc")
+}
+
+fn has_duplicate_target(case: &str) -> bool {
+    case.lines().any(|line| paths(line).any(|path| paths(line).filter(|other| *other == path).count() > 1))
 }
 
 /// Why this difference is deliberate, if it is.
