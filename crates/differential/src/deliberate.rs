@@ -178,7 +178,17 @@ const LIST: &[Deliberate] = &[
         when: |found, _| without_failed_starts(&found.ours) == without_failed_starts(&found.docker),
         reason: "a failed start sends `die` or `exec_die` with its exit code, so that monitors see it",
     },
+    Deliberate {
+        keys: &["event.stop"],
+        when: |_, case| case.contains("AutoRemove"),
+        reason: "with --rm, `stop` may come after `destroy` in both daemons, and is not read then",
+    },
     // Containers: the view from inside.
+    Deliberate {
+        keys: &["inside.sysctl kernel/domainname"],
+        when: |_, case| case.contains("Domainname") && case.contains("NetworkMode=\"container:"),
+        reason: "a container on the network of another keeps its own domain name",
+    },
     Deliberate {
         keys: &["inside.file", "cp-out"],
         when: |found, _| {
@@ -191,7 +201,8 @@ const LIST: &[Deliberate] = &[
     Deliberate {
         keys: &["inside.process.G", "status.", "State.", "exec.ExitCode"],
         when: |found, case| {
-            mounts_etc(case) && (found.key.starts_with("inside.") || found.notes[0].contains("find the user"))
+            (mounts_etc(case) || case.contains("MaskedPaths=[\"/etc/group"))
+                && (found.key.starts_with("inside.") || found.notes[0].contains("find the user"))
         },
         reason: "users and groups come from the files that the container sees; Docker reads those of the image below a mount",
     },
