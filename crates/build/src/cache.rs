@@ -136,6 +136,7 @@ impl Cache {
         let mut unused = cache_mounts::generations(&self.mounts, id);
         unused.retain(|(_, key)| !used.contains_key(&format!("{}{key}", cache_mounts::PREFIX)));
         drop(used);
+        cache_mounts::remove(&self.mounts, &cache_mounts::legacy_key(id))?;
         unused.iter().try_for_each(|(_, key)| cache_mounts::remove(&self.mounts, key))
     }
 

@@ -52,6 +52,11 @@ pub fn key(id: &str, generation: u64, initial: &Digest) -> String {
     format!("{}-{generation}-{}", Digest::of(id.as_bytes()).hex(), initial.hex())
 }
 
+/// The key of the only directory that older releases had for an id.
+pub fn legacy_key(id: &str) -> String {
+    Digest::of(id.as_bytes()).hex().to_owned()
+}
+
 /// The generations and keys of all directories of an id.
 pub fn generations(parent: &Path, id: &str) -> Vec<(u64, String)> {
     let start = format!("{}-", Digest::of(id.as_bytes()).hex());

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, chown};
 use std::path::PathBuf;
 
 use stack_dockerfile::{Access, Mount, RunStep, Sharing};
@@ -12,7 +12,7 @@ use stack_oci::Digest;
 use tempfile::TempDir;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::cache_mounts::Used;
+use crate::cache_mounts::{Used, legacy_key};
 use crate::copy;
 use crate::error::BuildError;
 use crate::execute::{Job, Place};
@@ -174,6 +174,11 @@ async fn cache(
     let used = cache.mount(id, &initial);
     let _turn = cache.turn(&initial).await;
     if used.path.is_dir() {
+        return Ok(used);
+    }
+    let legacy = cache.mounts.join(legacy_key(id));
+    let fits = |found: fs::Metadata| (found.uid(), found.gid(), found.mode() & 0o7777) == (uid, gid, mode);
+    if seed.is_none() && fs::metadata(&legacy).is_ok_and(fits) && fs::rename(&legacy, &used.path).is_ok() {
         return Ok(used);
     }
     let (_directory, first) = match seed {

@@ -279,11 +279,12 @@ fn find(files: Files<'_>, path: &str, parents: Option<&str>, unpack: bool) -> Re
         }
         (paths, has_wildcard) = (next, has_wildcard || is_wildcard);
     }
+    let is_link = |path: &[u8]| parents.is_none() && files.link(&String::from_utf8_lossy(path)).is_some();
     let mut found = Vec::new();
     for path in paths {
         let held = match files.open_bytes(&path) {
-            // A pattern goes on below files and links, too.
-            Err(error) if is_missing(&error) && has_wildcard => continue,
+            // A pattern goes on below files and links, too. But a link that it matches must lead somewhere.
+            Err(error) if is_missing(&error) && has_wildcard && !is_link(&path) => continue,
             held => held.map_err(|error| unreadable(&path, &error))?,
         };
         let name = match parents {

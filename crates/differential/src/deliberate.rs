@@ -19,10 +19,22 @@ const LIST: &[Deliberate] = &[
         when: |found, _| found.ours.contains("HEALTHCHECK {Test:") && found.docker.contains("HEALTHCHECK &{"),
         reason: "the history of HEALTHCHECK has the text of newer BuildKit; 0.25 prints the retries as a control character",
     },
+    Deliberate {
+        keys: &["build.step"],
+        when: |found, case| found.ours.is_empty() && case.contains("WORKDIR") && adds_epoch(found, case),
+        reason: "a new SOURCE_DATE_EPOCH runs no step again, as times change only at the export; Docker has it in the key of WORKDIR",
+    },
     // End of builds.
 
     // Containers.
 ];
+
+/// Whether an earlier build of the case had no `SOURCE_DATE_EPOCH`, and that of the difference is the first with one.
+fn adds_epoch(found: &Difference, case: &str) -> bool {
+    let first =
+        case.lines().filter(|line| line.contains("$ docker build")).position(|line| line.contains("SOURCE_DATE_EPOCH"));
+    first.is_some_and(|index| index > 0 && found.step == format!("build {}", index + 1))
+}
 
 /// Why this difference is deliberate, if it is.
 pub fn reason(difference: &Difference, case: &str) -> Option<&'static str> {

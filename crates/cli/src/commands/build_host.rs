@@ -4,11 +4,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use futures::StreamExt as _;
+use stack_api::bodies::ImageQuery;
 use stack_api::builds::{
     AgentAnswer, BuildContext, BuildContextView, BuildFile, BuildFilesView, BuildImageRequest, BuildLine,
     KeptImageView, KeptImagesRequest, KnownBuild, LISTS_HARD_LINKS,
 };
-use stack_api::views::{ImageView, NodeView};
+use stack_api::views::{HistoryView, ImageView, NodeView};
 use stack_api::{Client, ClientError, ErrorCode, routes};
 use stack_dockerfile::{Ignore, NamedContext, Options, base_tags, parse_platform};
 use stack_model::spec::ServiceSpec;
@@ -17,6 +18,7 @@ use stack_stackfile::{Build, Dockerfile, NamedSource};
 use tokio_util::io::ReaderStream;
 
 use crate::build_files::FileList;
+use crate::commands::build_legacy;
 use crate::commands::build_order::{self, full_name};
 use crate::commands::build_output::Transcript;
 use crate::failure::{ExitCode, Failure};
@@ -210,10 +212,26 @@ impl<'a> Host<'a> {
         let kept = self.kept(request.names.iter().chain(&bases)).await?;
         pin_bases(&mut request, &bases, &kept);
         let image = match image_of(&request, &kept) {
-            Some((image, known)) if self.has_same_bases(build, &request, &known).await? => Some(image),
+            Some((image, known)) if known.is_of(&request.identity()) => {
+                self.has_same_bases(build, &request, &known).await?.then_some(image)
+            }
+            Some((image, known)) if known.0 == build_legacy::identity(&request) => {
+                self.trusts_legacy(&request, &image).await.then_some(image)
+            }
             Some(_) | None => None,
         };
         Ok(Prepared { request, places, image })
+    }
+
+    /// Whether an image of an older release cannot be stale. If the host cannot tell, it is built again.
+    async fn trusts_legacy(&self, request: &BuildImageRequest, image: &Digest) -> bool {
+        let Some((base, added)) = build_legacy::trusted(request) else { return false };
+        let entries = async |reference: &str| {
+            let (id, query) = (self.node.id.to_string(), ImageQuery { reference: reference.to_owned() });
+            let history = self.client.call(routes::NODE_IMAGE_HISTORY, &[&id], Some(&query), None::<&()>, QUICK).await;
+            history.ok().map(|entries: Vec<HistoryView>| entries.len())
+        };
+        entries(base).await.zip(entries(image.as_str()).await).is_some_and(|(before, after)| before + added == after)
     }
 
     /// Whether no pull has changed the base images of a build on this host. A host without any has no newer one.
@@ -380,14 +398,14 @@ fn pin_bases(request: &mut BuildImageRequest, bases: &[String], kept: &BTreeMap<
     }
 }
 
-/// Pure. The image that has all names of a build, if the same request made it.
+/// Pure. The image that has all names of a build, and the build that made it.
 fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>) -> Option<(Digest, KnownBuild)> {
     let first = kept.get(request.names.first()?)?;
     let known = KnownBuild(first.build.clone()?);
     let is_it = |name: &String| {
         kept.get(name).is_some_and(|kept| kept.available && kept.digest == first.digest && kept.build == first.build)
     };
-    (known.is_of(&request.identity()) && request.names.iter().all(is_it)).then(|| (first.digest.clone(), known))
+    request.names.iter().all(is_it).then(|| (first.digest.clone(), known))
 }
 
 /// Pure. The host for the builds of a stack. Few builds move when hosts come and go.

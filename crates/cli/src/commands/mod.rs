@@ -2,6 +2,7 @@
 
 pub mod build;
 mod build_host;
+mod build_legacy;
 mod build_order;
 mod build_output;
 pub mod builder;

@@ -120,3 +120,16 @@ fn steps_see_the_true_times_of_files() {
         project.built(&served, &["--build-arg", "SOURCE_DATE_EPOCH=1600000000"]).await;
     });
 }
+
+#[test]
+fn a_cache_mount_of_an_older_release_keeps_its_files() {
+    served("build-legacy-mount", async |served| {
+        import_box(&served).await;
+        let legacy = served.root.join("real/build/mounts").join(stack_oci::Digest::of(b"kept").hex());
+        std::fs::create_dir_all(legacy.join("old")).unwrap();
+        std::fs::set_permissions(&legacy, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
+        let text = "FROM box:1\nRUN --mount=type=cache,id=kept,target=/c,uid=5 test ! -e /c/old\n\
+                    RUN --mount=type=cache,id=kept,target=/c test -e /c/old\n";
+        Project::new(&served, "legacy", &[("Dockerfile", text)]).built(&served, &[]).await;
+    });
+}

@@ -106,7 +106,7 @@ fn commands_of_the_image() {
 fn ports_volumes_and_users() {
     check(&[
         ("EXPOSE 80", "EXPOSE [80/tcp]"),
-        ("EXPOSE 80/udp 443", "EXPOSE [80/udp 443/tcp]"),
+        ("EXPOSE 80/udp 443", "EXPOSE [443/tcp 80/udp]"),
         ("EXPOSE 80/TCP", "EXPOSE [80/tcp]"),
         ("EXPOSE 80/", "EXPOSE [80/tcp]"),
         ("EXPOSE 8000-8002/sctp", "EXPOSE [8000/sctp 8001/sctp 8002/sctp]"),

@@ -1,0 +1,86 @@
+//! Pure. Known builds with the first version of cache keys. Their images can be stale, so they count only for Dockerfiles that
+//! give no occasion for it. Those services keep their tasks after an update of the cluster.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use stack_api::builds::{BuildContext, BuildImageRequest};
+use stack_dockerfile::{Command, Dockerfile};
+use stack_model::Digest;
+
+const EPOCH: &str = "SOURCE_DATE_EPOCH";
+
+/// What the cluster stored for a request.
+pub fn identity(request: &BuildImageRequest) -> Digest {
+    let decisive = BuildImageRequest {
+        names: Vec::new(),
+        no_cache: false,
+        no_cache_stages: BTreeSet::new(),
+        pull: false,
+        secrets: BTreeMap::new(),
+        ssh: BTreeSet::new(),
+        cache_from: Vec::new(),
+        cache_to: Vec::new(),
+        credentials: BTreeMap::new(),
+        ..request.clone()
+    };
+    // Texts, numbers and maps of texts always have a JSON form.
+    Digest::of(&serde_json::to_vec(&decisive).unwrap_or_default())
+}
+
+/// If the image cannot be stale: the digest of its base, and the number of entries that the Dockerfile adds to the history. An image
+/// with more entries ran `ONBUILD` instructions, which may be of any kind.
+pub fn trusted(request: &BuildImageRequest) -> Option<(&str, usize)> {
+    let dockerfile = Dockerfile::parse(&request.dockerfile.content.0).ok()?;
+    let (name, BuildContext::Image { reference }) = request.contexts.first_key_value()? else { return None };
+    // The identity has the base only if the request pins it.
+    let is_pinned = *name == super::build_order::full_name(&dockerfile.stages.first()?.base);
+    let (_, base) = reference.split_once('@').filter(|_| is_pinned && !request.arguments.contains_key(EPOCH))?;
+    Some((base, safe_instructions(&dockerfile)?))
+}
+
+/// The number of instructions, if none depends on file times, on an earlier command, on a download, or on the number of matches.
+fn safe_instructions(dockerfile: &Dockerfile) -> Option<usize> {
+    let ([stage], []) = (dockerfile.stages.as_slice(), dockerfile.arguments.as_slice()) else { return None };
+    let (mut has_run, mut has_copied) = (false, false);
+    for instruction in &stage.instructions {
+        let is_safe = if let Command::Run(run) = &instruction.command {
+            let is_plain_cache = |mount: &String| {
+                mount.starts_with("type=cache,") && !mount.to_ascii_lowercase().contains("from=") && !has_copied
+            };
+            !std::mem::replace(&mut has_run, true) && run.mounts.iter().all(is_plain_cache)
+        } else if let Command::Copy(copy) = &instruction.command {
+            has_copied = true;
+            let is_single = matches!(copy.sources.as_slice(), [one] if !one.contains(['*', '?', '[', '$']));
+            copy.from.is_none() && !copy.link && (is_single || copy.destination.ends_with('/'))
+        } else {
+            !matches!(instruction.command, Command::Add(_) | Command::Onbuild(_))
+        };
+        if !is_safe {
+            return None;
+        }
+    }
+    Some(stage.instructions.len())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_simple_dockerfiles_are_trusted() {
+        for (text, expected) in [
+            ("RUN --mount=type=cache,target=/c make\nCOPY a /b\nCMD x", Some(3)),
+            ("COPY * /b/\nRUN make", Some(2)),
+            ("RUN echo 1\nRUN make", None),
+            ("COPY . /\nRUN --mount=type=cache,target=/c make", None),
+            ("RUN --mount=type=cache,target=/c,from=x make", None),
+            ("COPY *.jar app.jar", None),
+            ("COPY --link a /etc/", None),
+            ("ADD https://example.invalid/a /", None),
+            ("FROM other", None),
+        ] {
+            let dockerfile = Dockerfile::parse(format!("FROM base\n{text}").as_bytes()).expect("valid");
+            assert_eq!(safe_instructions(&dockerfile), expected, "{text}");
+        }
+    }
+}
