@@ -24,6 +24,16 @@ const LIST: &[Deliberate] = &[
         when: |found, case| found.ours.is_empty() && case.contains("WORKDIR") && adds_epoch(found, case),
         reason: "a new SOURCE_DATE_EPOCH runs no step again, as times change only at the export; Docker has it in the key of WORKDIR",
     },
+    Deliberate {
+        keys: &["build.step"],
+        when: |found, case| {
+            let edits_directory = case.lines().any(|line| line.starts_with("  $ ") && line.contains(" dir/"));
+            found.ours.is_empty()
+                && edits_directory
+                && case.lines().any(|line| line.contains("--exclude") && line.contains(" dirlink "))
+        },
+        reason: "a file that `--exclude` leaves out runs no step again; in Docker it does if the source is a link to a directory",
+    },
     // End of builds.
 
     // Containers.

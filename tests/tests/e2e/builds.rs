@@ -377,10 +377,7 @@ fn new_bases_and_downloads_are_reasons_to_build() {
     let project = Project::new(&cluster);
     // The first service needs the image of the last one, which only its Dockerfile says.
     project.write("app.yml", "services:\n  app: {build: app}\n  added: {build: added}\n  base: {build: base}\n");
-    project.write(
-        "app/Dockerfile",
-        "FROM shop-base\nCOPY . /c\nRUN echo seen $(printenv V) $(stat -c %h /c/b) $(cat /c/b)\n",
-    );
+    project.write("app/Dockerfile", "FROM shop-base\nCOPY . /c\nRUN echo seen $V $(stat -c %h /c/b) $(cat /c/b)\n");
     project.write("app/a", "old");
     std::fs::hard_link(project.directory.join("app/a"), project.directory.join("app/b")).expect("a link");
     project.write("base/Dockerfile", &format!("FROM {address}/team/os\nLABEL part=base\n"));

@@ -149,8 +149,10 @@ impl Generator<'_> {
         self.has_shell.push(!scratch);
         let base = if scratch { "scratch" } else { "«@FROM@¦@FROM@¦${IMAGE:-base:1}»" };
         let flags: &[&str] = if self.random.percent(8) { &["--platform=$BUILDPLATFORM"] } else { &[] };
+        // Docker cannot save an image without layers.
+        let layer = if scratch { "\nCOPY .hidden /first" } else { "" };
         // The variable keeps the cache entries of this run apart from those of others.
-        self.finish(stage, "FROM", flags, &format!("{base} AS s{stage}\nENV CASE=@CASE@"))
+        self.finish(stage, "FROM", flags, &format!("{base} AS s{stage}\nENV CASE=@CASE@{layer}"))
     }
 
     fn instruction(&mut self, stage: usize) -> Instruction {
