@@ -60,6 +60,17 @@ pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) ->
     }
 }
 
+/// The same from a path of an image. If that is no directory, there is nothing to copy.
+///
+/// # Errors
+/// As for [`fill`].
+pub fn fill_from(root: BorrowedFd<'_>, path: &str, to: BorrowedFd<'_>, attributes: Attributes) -> io::Result<()> {
+    match crate::root_path::open(root, path, libc::O_PATH | libc::O_DIRECTORY, crate::root_path::Links::Follow) {
+        Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => Ok(()),
+        from => fill(from?.as_fd(), to, attributes),
+    }
+}
+
 /// A readable descriptor of the directory that an `O_PATH` descriptor refers to.
 fn reopen(directory: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     root_path::open(directory, "/", libc::O_RDONLY | libc::O_DIRECTORY, Links::Refuse)

@@ -172,6 +172,15 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
     mark(root, launch)?;
     let mut mounts: Vec<_> = launch.mounts.iter().zip(sources).collect();
     order_by_links(root, &mut mounts);
+    // Before the first mount, which could cover the image's files for a volume below it.
+    for (mount, source) in &mounts {
+        if let (MountSource::Bind { copy_up: true, .. }, Some(Source { tree, is_directory: true })) =
+            (&mount.source, source)
+        {
+            copy_up::fill_from(root, &mount.target, tree.as_fd(), attributes_of_volumes(launch))
+                .during(|| format!("copy the image's {} into the new volume", mount.target))?;
+        }
+    }
     for (mount, source) in mounts {
         match (&mount.source, source) {
             (MountSource::Filesystem { kind, source, options, strict_target }, _) => {
@@ -185,11 +194,11 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
                     label_mounted(root, &mount.target, label)?;
                 }
             }
-            (MountSource::Bind { copy_up, recursive, .. }, Some(source)) => {
-                mount_bind(root, mount, &source, copy_up.then(|| attributes_of_volumes(launch)), *recursive)?;
+            (MountSource::Bind { recursive, .. }, Some(source)) => {
+                mount_bind(root, mount, &source, *recursive)?;
             }
             (MountSource::OfPeer { .. } | MountSource::Image { .. }, Some(source)) => {
-                mount_bind(root, mount, &source, None, false)?;
+                mount_bind(root, mount, &source, false)?;
             }
             (MountSource::Bind { .. } | MountSource::OfPeer { .. } | MountSource::Image { .. }, None) => {}
         }
@@ -340,17 +349,8 @@ pub fn attributes_of_volumes(launch: &Launch) -> Attributes {
     }
 }
 
-/// `copy_up`: the source is a volume, which gets what the image has there.
-fn mount_bind(
-    root: BorrowedFd<'_>,
-    mount: &Mount,
-    source: &Source,
-    copy_up: Option<Attributes>,
-    recursive: bool,
-) -> Result<(), Failure> {
+fn mount_bind(root: BorrowedFd<'_>, mount: &Mount, source: &Source, recursive: bool) -> Result<(), Failure> {
     let step = || format!("mount at {}", mount.target);
-    // Where the image has nothing there is nothing to copy, and the directory that is made for the mount is no model.
-    let copy_up = copy_up.filter(|_| root_path::open(root, &mount.target, libc::O_PATH, Links::Follow).is_ok());
     let make = if source.is_directory { Make::Directory } else { Make::File };
     let target = root_path::open_or_make(root, &mount.target, make, Links::Follow).during(step)?;
     let target_is_directory = fstat(target.as_fd()).during(step)?.st_mode & libc::S_IFMT == libc::S_IFDIR;
@@ -363,10 +363,6 @@ fn mount_bind(
                 "the source is {what} but the image has {there} there: mount a directory on a directory and a file on a file"
             ),
         ));
-    }
-    if let Some(attributes) = copy_up.filter(|_| source.is_directory) {
-        copy_up::fill(target.as_fd(), source.tree.as_fd(), attributes)
-            .during(|| format!("copy the image's {} into the new volume", mount.target))?;
     }
     let propagation = match mount.propagation {
         Propagation::Private => libc::MS_PRIVATE,

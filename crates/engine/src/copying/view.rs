@@ -147,7 +147,15 @@ impl View {
             root_path::open_or_make(root.as_fd(), path, Make::Directory, Links::Follow)
                 .map_err(failed("make the working directory"))?;
         }
-        for (mount, source) in view.mounts.iter().zip(sources) {
+        let mounts: Vec<_> = view.mounts.iter().zip(sources).collect();
+        // Before the first mount, which could cover the image's files for a volume below it.
+        for (mount, source) in
+            mounts.iter().filter(|(mount, source)| mount.copy_up && source.is_directory && !is_running)
+        {
+            copy_up::fill_from(root.as_fd(), &mount.target, source.tree.as_fd(), copy_up::Attributes::TakenWhileNew(0))
+                .map_err(|source| mount.failure(&view.id, source))?;
+        }
+        for (mount, source) in mounts {
             attach(&view.id, root.as_fd(), mount, &source, is_running)?;
         }
         view.root = Some(root);
@@ -213,6 +221,12 @@ fn take_root(namespace: &OwnedFd) -> io::Result<OwnedFd> {
     Ok(tree)
 }
 
+impl ViewMount {
+    fn failure(&self, id: &ContainerId, source: io::Error) -> CopyError {
+        CopyError::MountSource { target: self.target.clone(), path: self.source.path(), id: id.clone(), source }
+    }
+}
+
 struct Source {
     tree: OwnedFd,
     is_directory: bool,
@@ -244,12 +258,7 @@ fn take(
         let kind = fstat(&tree)?.st_mode & libc::S_IFMT;
         Ok(Source { tree, is_directory: kind == libc::S_IFDIR })
     };
-    take().map_err(|source| CopyError::MountSource {
-        target: mount.target.clone(),
-        path: mount.source.path(),
-        id: id.clone(),
-        source,
-    })
+    take().map_err(|source| mount.failure(id, source))
 }
 
 fn mounted(tree: &OwnedFd, mountpoint: &Path) -> io::Result<OwnedFd> {
@@ -314,17 +323,9 @@ fn attach(
         if target_is_directory != source.is_directory {
             return Err(io::Error::other("one is a directory and the other is not"));
         }
-        if mount.copy_up && source.is_directory && !is_running {
-            copy_up::fill(target.as_fd(), source.tree.as_fd(), copy_up::Attributes::TakenWhileNew(0))?;
-        }
         let attributes = if mount.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
         mount_setattr(source.tree.as_fd(), attributes, libc::MS_SLAVE, mount.recursive)?;
         move_mount(source.tree.as_fd(), target.as_fd())
     };
-    attach().map_err(|error| CopyError::MountSource {
-        target: mount.target.clone(),
-        path: mount.source.path(),
-        id: id.clone(),
-        source: error,
-    })
+    attach().map_err(|source| mount.failure(id, source))
 }
