@@ -334,7 +334,7 @@ impl Host for EngineHost {
         for container in self.engine.list() {
             let Some(task) = container.labels.get(TASK_LABEL).and_then(|task| task.parse().ok()) else { continue };
             let anonymous: BTreeSet<String> =
-                anonymous::of(&self.engine, &container).into_iter().map(|volume| volume.target).collect();
+                anonymous::in_use(&self.engine, &container).into_iter().map(|volume| volume.target).collect();
             let heir = if anonymous.is_empty() { None } else { slot_of(&container.labels) };
             let volumes = ObservedVolumes { written: self.relative.written(&container).await, anonymous, heir };
             containers.insert(task, observed(&container, volumes));

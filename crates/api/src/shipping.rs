@@ -20,6 +20,8 @@ pub struct MountRequest {
     /// `None`: the path does not exist on the client.
     #[schema(value_type = Option<Object>)]
     pub listing: Option<Listing>,
+    /// The mount is writable, and has only files like `.gitkeep`.
+    pub is_for_data: bool,
 }
 
 /// The response to a [`MountRequest`].
@@ -39,6 +41,8 @@ pub struct MountHost {
     pub node: String,
     /// Its response. A host that cannot be asked has no conflicts here, and data in each tmpfs.
     pub preview: HostMountPreview,
+    /// It has written files in a copy of the volume that no task uses or would return to.
+    pub has_stranded_data: bool,
     /// Why it could not be asked.
     pub problem: Option<String>,
 }
@@ -60,6 +64,8 @@ pub struct HostMountRequest {
     /// The new files.
     #[schema(value_type = Option<Object>)]
     pub listing: Option<Listing>,
+    /// The mount is writable, and has only files like `.gitkeep`.
+    pub is_for_data: bool,
     /// The tmpfs mounts that the volume replaces.
     pub tmpfs: Vec<TaskPath>,
 }
@@ -70,6 +76,8 @@ pub struct HostMountPreview {
     /// The changes that the host would not apply.
     #[schema(value_type = Vec<Object>)]
     pub conflicts: Vec<Conflict>,
+    /// A container has written to the volume.
+    pub is_written: bool,
     /// Their content ends with their tasks.
     pub tmpfs_with_data: Vec<TaskPath>,
 }

@@ -116,8 +116,10 @@ pub enum ConflictKind {
     Modified,
     /// The client added a file where a container has created another one.
     Created,
-    /// The directory holds a database, whose files are only consistent together.
+    /// The file or directory holds a database, whose files are only consistent together.
     Database,
+    /// A writable directory is empty on the client, as in a fresh checkout. The files of earlier deploys stay.
+    Emptied,
     /// The mount is a file on one side and a directory on the other.
     Type,
 }

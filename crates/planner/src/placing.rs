@@ -40,7 +40,11 @@ impl<'a> Placing<'a, '_, '_> {
             Slot::Node(node) => Some(node),
         };
         let wanted = Wanted { key: self.key, service: &self.service.spec, task: &self.service.task_spec, instead_of };
+        let anonymous = volumes::anonymous_node(self.state, self.key, slot);
+        // A version that cannot start must not take the slot away from its data.
+        let avoid = if anonymous.is_some_and(|node| avoid.contains(&node)) { &[] } else { avoid };
         let home = volumes::home(self.state, self.service, slot)
+            .or(anonymous)
             .or_else(|| volumes::former_node(self.state, self.key, self.service, slot))
             .or_else(|| self.board.sharing_node(&self.service.task_spec).filter(|_| volumes::is_alone(self.service)));
         let choice = match self.board.choose(wanted, only, avoid, home) {
@@ -114,7 +118,9 @@ impl<'a> Placing<'a, '_, '_> {
 
     /// Whether a task that cannot fetch its images would find them on another node that can take it.
     pub(crate) fn has_image_elsewhere(&self, task: &Task) -> bool {
-        if matches!(task.slot, Slot::Node(_)) || volumes::bound(self.state, self.key, self.service, task.slot).is_some()
+        if matches!(task.slot, Slot::Node(_))
+            || volumes::bound(self.state, self.key, self.service, task.slot).is_some()
+            || volumes::anonymous_node(self.state, self.key, task.slot) == Some(task.node)
         {
             return false;
         }

@@ -114,11 +114,17 @@ pub(crate) fn may_become_bound(state: &State, service: &Service, task: &Task) ->
     is_alone(service) && relative(&task.spec).any(|name| is_unwritten(&state.volumes, &task.spec, name))
 }
 
-/// The node of the last task of a slot that may have data which the state does not record.
+/// The node with the anonymous volumes of a slot.
+pub(crate) fn anonymous_node(state: &State, key: &ServiceKey, slot: Slot) -> Option<NodeId> {
+    let with_volumes = state.tasks_in(key, slot).filter(|task| !task.status.anonymous_volumes.is_empty());
+    with_volumes.max_by_key(|task| task.revision).map(|task| task.node)
+}
+
+/// The node of the last task of a slot, if that may write to a relative mount before the leader hears of it.
 pub(crate) fn former_node(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
     let last =
         state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision)?;
-    (!last.status.anonymous_volumes.is_empty() || may_become_bound(state, service, last)).then_some(last.node)
+    may_become_bound(state, service, last).then_some(last.node)
 }
 
 /// The directories of the host that a task writes to. System directories have no data.
@@ -150,13 +156,28 @@ pub(crate) fn note(homes: &mut OrdMap<String, VolumeHome>, task: &Task, with_pat
 }
 
 /// The host of a task reports the first write to volumes of relative mounts. `before`: those of its last report.
-pub(crate) fn note_written(homes: &mut OrdMap<String, VolumeHome>, task: &Task, before: &BTreeSet<String>) {
+pub(crate) fn note_written(state: &mut State, id: stack_model::TaskId, before: &BTreeSet<String>) {
+    let Some(task) = state.tasks.get(&id).filter(|task| task.status.written_volumes != *before).cloned() else {
+        return;
+    };
     for name in task.status.written_volumes.difference(before).filter(|name| has(&task.spec, name, task.slot)) {
-        // A host that was cut off may report a write after another one took over. The data of the running task counts.
-        let is_superseded = homes.get(name).is_some_and(|home| !home.nodes().contains(&task.node)) && !task.is_active();
-        if !is_superseded {
-            note_volume(homes, task, name);
+        match state.volumes.get(name) {
+            // A host that was cut off may report a write after another one took over. The data of the running task counts.
+            Some(home) if !home.nodes().contains(&task.node) && !task.is_active() => continue,
+            Some(_) => {}
+            // From now on it is an ordinary volume, of which each replica has the copy on its node.
+            None => {
+                let runs = |other: &&Task| {
+                    other.slot != task.slot && other.is_active() && other.status.phase == Phase::Running
+                };
+                let replicas =
+                    state.tasks_of(&task.service).filter(runs).filter(|other| has(&other.spec, name, other.slot));
+                for replica in replicas.cloned().collect::<Vec<_>>() {
+                    note_volume(&mut state.volumes, &replica, name);
+                }
+            }
         }
+        note_volume(&mut state.volumes, &task, name);
     }
 }
 

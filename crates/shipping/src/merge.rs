@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::shipping::{Conflict, ConflictKind, Entry, Listing, SINGLE_FILE};
 
+use crate::source::is_placeholder;
 use crate::{ancestors, split};
 
 /// Files that mark the data directory of PostgreSQL, MySQL or MariaDB, MongoDB, and Redis. A developer's own database is often
@@ -14,6 +15,23 @@ const DATABASE_MARKERS: [&str; 4] = ["PG_VERSION", "ibdata1", "WiredTiger", "app
 
 pub(crate) fn is_database_marker(name: &str) -> bool {
     DATABASE_MARKERS.contains(&name)
+}
+
+/// SQLite commits to files with these suffixes, and leaves the database file itself unchanged.
+const SQLITE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
+
+/// The SQLite database that a file would belong to.
+pub(crate) fn sqlite_database(path: &str) -> Option<&str> {
+    SQLITE_SUFFIXES.iter().find_map(|suffix| path.strip_suffix(suffix))
+}
+
+/// Shipped files that are data all the same, and stay when the client no longer has them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Keep<'a> {
+    /// A container wrote them before a client shipped the same content.
+    pub adopted: &'a BTreeSet<String>,
+    /// The client's directory is an empty place for data.
+    pub all: bool,
 }
 
 /// The changes to a volume.
@@ -27,6 +45,8 @@ pub(crate) struct Merge {
     pub conflicts: Vec<Conflict>,
     /// The base of the next merge. It keeps the old entry of a conflict, so that is reported until it is resolved.
     pub base: Listing,
+    /// The next [`Keep::adopted`].
+    pub adopted: BTreeSet<String>,
 }
 
 /// Owners and modes are no data: entrypoints set them at each start.
@@ -62,12 +82,23 @@ pub(crate) fn is_written(base: &Listing, found: &Listing) -> bool {
 }
 
 /// `base` was shipped last, `desired` is shipped now, and `found` is in the volume.
-pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing) -> Merge {
-    let mut merge = Merge { base: base.clone(), ..Merge::default() };
-    let with_data: BTreeSet<&str> = data(base, found).flat_map(ancestors).collect();
+pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Keep<'_>) -> Merge {
+    let mut merge = Merge { base: base.clone(), adopted: keep.adopted.clone(), ..Merge::default() };
+    let is_kept = |path: &str| {
+        let is_file = found.contains_key(path) && !is_directory(found.get(path));
+        let goes = desired.get(path).is_none_or(|entry| is_directory(Some(entry)));
+        is_file && goes && (keep.all && !is_placeholder(path) || keep.adopted.contains(path))
+    };
+    let written: BTreeSet<&str> = data(base, found).collect();
+    let kept: BTreeSet<&str> = base.keys().map(String::as_str).filter(|path| is_kept(path)).collect();
+    let with_data: BTreeSet<&str> = written.iter().chain(&kept).copied().flat_map(ancestors).collect();
+    let open_databases: BTreeSet<&str> = written.iter().copied().filter_map(sqlite_database).collect();
     if with_data.contains("") && found.contains_key(SINGLE_FILE) != desired.contains_key(SINGLE_FILE) {
         merge.conflict("", ConflictKind::Type);
         return merge;
+    }
+    if keep.all && !kept.is_empty() {
+        merge.conflict("", ConflictKind::Emptied);
     }
     let markers = found.keys().map(|path| split(path)).filter(|(_, name)| is_database_marker(name));
     let databases: BTreeSet<&str> = markers.map(|(path, _)| path).filter(|path| with_data.contains(path)).collect();
@@ -85,9 +116,18 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing) -> Merge
             if let Some(desired) = mode(new).filter(|_| mode(present) == mode(old)) {
                 merge.chmod.insert(path.clone(), desired);
             }
+            if written.contains(path.as_str()) {
+                merge.adopted.insert(path.clone());
+            }
             None
         } else if same_content(old, new) {
             None
+        } else if kept.contains(path.as_str()) {
+            new.map(|_| (path.as_str(), ConflictKind::Modified))
+        } else if open_databases.contains(sqlite_database(path).unwrap_or(path))
+            || sqlite_database(path).is_some_and(|database| written.contains(database))
+        {
+            Some((path.as_str(), ConflictKind::Database))
         } else if let Some(database) = ancestors(path).filter(|above| databases.contains(above)).last() {
             Some((database, ConflictKind::Database))
         } else if let Some(above) = ancestors(path).find(is_replaced) {
@@ -110,6 +150,7 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing) -> Merge
     }
     // An entry that is no longer shipped, and stays, belongs to the container from now on.
     merge.base.retain(|path, _| desired.contains_key(path));
+    merge.adopted.retain(|path| desired.contains_key(path));
     merge
 }
 

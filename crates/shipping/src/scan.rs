@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use nix::fcntl::OFlag;
 use stack_model::Digest;
-use stack_model::shipping::{Entry, Listing};
+use stack_model::shipping::{Entry, Listing, SINGLE_FILE};
 
 use crate::apply::TEMPORARY;
-use crate::merge::is_database_marker;
+use crate::merge::{is_database_marker, sqlite_database};
 use crate::{beneath, hash, join};
 
 /// A file can change again within the resolution of its times, so the digest of a younger one is not cached.
@@ -82,7 +82,11 @@ impl Scanner<'_> {
             let is_mountpoint = self.mountpoints.contains(&path);
             if self.versions(&path).next().is_none() && !is_mountpoint {
                 // One is enough to know that the directory has data.
-                if !std::mem::replace(&mut has_unknown, true) || is_database_marker(&name) || parent.is_empty() {
+                if !std::mem::replace(&mut has_unknown, true)
+                    || is_database_marker(&name)
+                    || sqlite_database(&name).is_some()
+                    || path == SINGLE_FILE
+                {
                     scan.found.insert(path, Entry::Other);
                 }
                 continue;

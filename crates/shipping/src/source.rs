@@ -50,6 +50,10 @@ pub struct Source {
     pub skipped: Vec<String>,
 }
 
+pub(crate) fn is_placeholder(path: &str) -> bool {
+    PLACEHOLDERS.contains(&split(path).1)
+}
+
 pub(crate) fn unreadable(path: &Path) -> impl Fn(io::Error) -> SourceError {
     move |error| SourceError::Read(path.to_owned(), error)
 }
@@ -138,7 +142,7 @@ impl Source {
         self.listing.iter().all(|(path, entry)| match entry {
             Entry::Directory { .. } => true,
             Entry::File { size: 0, .. } if path == SINGLE_FILE => true,
-            Entry::File { .. } | Entry::Symlink { .. } | Entry::Other => PLACEHOLDERS.contains(&split(path).1),
+            Entry::File { .. } | Entry::Symlink { .. } | Entry::Other => is_placeholder(path),
         })
     }
 

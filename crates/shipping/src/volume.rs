@@ -13,7 +13,7 @@ use stack_model::shipping::{Conflict, Entry, Listing, SINGLE_FILE};
 use crate::ancestors;
 use crate::apply::{Place, Update, make_directory};
 use crate::image::Unpacked;
-use crate::merge::{is_written, merge};
+use crate::merge::{Keep, is_written, merge};
 use crate::scan::{DigestCache, Scan, Scanner, Stamp};
 
 /// Stored beside the data, and part of its backups and moves.
@@ -26,6 +26,8 @@ struct Record {
     base: Listing,
     /// The listing of an update that has begun.
     pending: Listing,
+    /// Files that a container wrote before they were shipped.
+    adopted: BTreeSet<String>,
     has_conflicts: bool,
     /// Never reset: the volume is data from the first write on.
     written: bool,
@@ -149,13 +151,15 @@ impl VolumeFiles {
     ///
     /// # Errors
     /// The volume cannot be read.
-    pub fn conflicts(&mut self, desired: &Listing) -> io::Result<Vec<Conflict>> {
+    pub fn conflicts(&mut self, desired: &Listing, is_for_data: bool) -> io::Result<Vec<Conflict>> {
         let root = self.open()?;
         let found = self.scan(&root, desired)?.found;
-        Ok(merge(&self.record.base, desired, &found).conflicts)
+        Ok(merge(&self.record.base, desired, &found, Keep { adopted: &self.record.adopted, all: is_for_data })
+            .conflicts)
     }
 
     /// Applies a version of the files. `owner`: user and group of a new volume. `in_use`: a running container has the volume.
+    /// `is_for_data`: as [`stack_model::shipping::RelativeMount::is_for_data`]; no file is removed.
     ///
     /// # Errors
     /// The file system refuses, or a container writes to a file meanwhile. Another attempt continues the update.
@@ -165,6 +169,7 @@ impl VolumeFiles {
         files: &Unpacked,
         owner: (u32, u32),
         in_use: bool,
+        is_for_data: bool,
     ) -> io::Result<Vec<Conflict>> {
         let root = self.open()?;
         let scan = self.scan(&root, &files.listing)?;
@@ -177,7 +182,13 @@ impl VolumeFiles {
             fchown(&root, Some(owner.0), Some(owner.1))?;
             root.set_permissions(Permissions::from_mode(*mode))?;
         }
-        let merge = merge(&self.record.base, &files.listing, &scan.found);
+        let merge = merge(
+            &self.record.base,
+            &files.listing,
+            &scan.found,
+            Keep { adopted: &self.record.adopted, all: is_for_data },
+        );
+        self.record.adopted.extend(merge.adopted.iter().cloned());
         self.record.written |= has_data;
         self.record.version = None;
         self.record.pending = merge.base.clone();
@@ -188,6 +199,7 @@ impl VolumeFiles {
         self.record.pending.clear();
         self.record.has_conflicts = !merge.conflicts.is_empty();
         self.record.base = merge.base;
+        self.record.adopted = merge.adopted;
         self.save()?;
         Ok(merge.conflicts)
     }

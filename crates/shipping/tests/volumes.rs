@@ -16,6 +16,7 @@ struct Mount {
     client: PathBuf,
     data: PathBuf,
     volume: VolumeFiles,
+    is_for_data: bool,
 }
 
 impl Mount {
@@ -26,7 +27,7 @@ impl Mount {
         fs::create_dir(&client).unwrap();
         fs::create_dir(&data).unwrap();
         let volume = VolumeFiles::new(data.clone(), scratch.path().join("record"));
-        Self { scratch, client, data, volume }
+        Self { scratch, client, data, volume, is_for_data: false }
     }
 
     fn try_deploy(&mut self, damage: impl Fn(&Path)) -> std::io::Result<Vec<(String, ConflictKind)>> {
@@ -36,10 +37,11 @@ impl Mount {
         let unpacked = tempfile::tempdir_in(&self.scratch).unwrap();
         tar::Archive::new(zstd::Decoder::new(layer.as_slice()).unwrap()).unpack(&unpacked).unwrap();
         damage(unpacked.path());
-        let planned = self.volume.conflicts(&source.listing)?;
+        let planned = self.volume.conflicts(&source.listing, self.is_for_data)?;
         let own = self.data.metadata().unwrap();
         let files = Unpacked::open(unpacked.path())?;
-        let conflicts = self.volume.update(&source.digest(), &files, (own.uid(), own.gid()), false)?;
+        let conflicts =
+            self.volume.update(&source.digest(), &files, (own.uid(), own.gid()), false, self.is_for_data)?;
         assert_eq!(conflicts, planned, "the plan names exactly the conflicts of the update");
         Ok(conflicts.into_iter().map(|conflict| (conflict.path, conflict.kind)).collect())
     }
@@ -145,6 +147,38 @@ fn a_database_of_the_client_never_mixes_with_that_of_the_container() {
     assert_eq!(mount.deploy(), [("pg".into(), ConflictKind::Database)]);
     let seen = ["pg/base/1", "pg/base/2", "pg/wal/9", "notes"].map(|name| mount.read(name).unwrap_or_default());
     assert_eq!(seen, ["1", "1", "", "2"]);
+}
+
+#[test]
+fn an_sqlite_database_with_rows_in_its_log_is_neither_replaced_nor_removed() {
+    let mut mount = Mount::new();
+    write(&mount.client, "db/a.db", "1");
+    mount.deploy();
+    for name in ["db/0", "db/a.db-wal", "db/z"] {
+        write(&mount.data, name, "rows");
+    }
+    write(&mount.client, "db/a.db", "2");
+    assert_eq!(mount.deploy(), [("db/a.db".into(), ConflictKind::Database)]);
+    remove(&mount.client.join("db"));
+    assert_eq!(mount.deploy(), [("db/a.db".into(), ConflictKind::Database)]);
+    assert_eq!(mount.read("db/a.db").unwrap(), "1");
+}
+
+#[test]
+fn another_checkout_removes_neither_copied_back_nor_migrated_data() {
+    let mut mount = Mount::new();
+    write(&mount.client, "old/migrated", "1");
+    mount.deploy();
+    write(&mount.data, "new/photo", "x");
+    write(&mount.client, "new/photo", "x");
+    assert_eq!(mount.deploy(), []);
+    remove(&mount.client.join("new"));
+    assert_eq!(mount.deploy(), []);
+    remove(&mount.client.join("old"));
+    mount.is_for_data = true;
+    assert_eq!(mount.deploy(), [(String::new(), ConflictKind::Emptied)]);
+    assert_eq!(mount.deploy(), []);
+    assert_eq!(files(&mount.data).into_keys().collect::<Vec<_>>(), ["new/photo", "old/migrated"]);
 }
 
 #[test]

@@ -481,7 +481,7 @@ fn a_small_read_only_file_is_a_config_and_a_socket_is_refused() {
 
 #[test]
 fn a_warning_about_data_differs_from_a_note() {
-    let text = "version: '3'\nservices: {db: {image: 'db:1', volumes: ['./data:/data'], deploy: {replicas: 2}}}";
+    let text = "version: '3'\nservices: {db: {image: 'db:1', volumes: ['data:/data'], deploy: {replicas: 2}}}\nvolumes: {data: }";
     let said = render_all(&parse_beside(text, "/srv/shop").unwrap().warnings);
     assert!(said.starts_with("note[E0905]") && said.contains("DATA WARNING[E0909]"), "{said}");
     assert!(said.ends_with("1 warning, 1 note\n"), "{said}");

@@ -100,6 +100,8 @@ fn shipped_files_are_updated_around_the_data_of_the_container() {
     project.run("deploy");
     assert_eq!(project.sh("web", read), "2xxxx 999");
 
+    fs::remove_file(project.0.scratch().join("b.sh")).unwrap();
+    assert!(text(&project.0.stack(&["deploy"])).contains("an empty directory in place of the file /app/b.sh"));
     project.stack_file("services: {web: {<<: *base, volumes: ['./db:/db']}}\nvolumes: {db: }");
     let refused = project.0.stack(&["deploy"]);
     assert!(!refused.status.success() && text(&refused).contains("is in volume shop_db"), "{}", text(&refused));
@@ -196,11 +198,15 @@ configs: {data-seed: {file: data/seed}}";
 fn the_volume_of_an_image_survives_restarts_and_updates() {
     let project = Project(cluster(2, 1, &[]));
     project.stack_file(
-        "services: {db: {init: true, build: db, volumes: [/cache], deploy: {update_config: {order: start-first, monitor: 100ms}}}}",
+        "services: {db: {stop_signal: SIGKILL, build: db, volumes: [/cache, './db:/app', /app/modules], deploy: {update_config: {order: start-first, monitor: 100ms}}}}",
     );
+    let dockerfile = |rest: &str| {
+        let text =
+            format!("FROM busybox:test\nRUN mkdir -p /app/modules; printf m >/app/modules/a\nVOLUME /data\n{rest}");
+        project.write("db/Dockerfile", &text, 0o644);
+    };
     let deploy = |version: u8| {
-        let dockerfile = format!("FROM busybox:test\nENV V={version}\nVOLUME /data\nCMD exec sleep 9999");
-        project.write("db/Dockerfile", &dockerfile, 0o644);
+        dockerfile(&format!("ENV V={version}\nCMD exec sleep 9999"));
         project.run("deploy").matches("without a name or backup at /data").count()
     };
     assert_eq!(deploy(1), 1);
@@ -209,8 +215,12 @@ fn the_volume_of_an_image_survives_restarts_and_updates() {
     for _ in 0..6 {
         project.0.stack_ok(&["restart", "shop/db"]);
     }
+    dockerfile("CMD [\"missing\"]");
+    assert_eq!(project.0.stack(&["deploy"]).status.code(), Some(4));
     assert_eq!(deploy(2), 0);
-    assert_eq!(project.sh("db", "cat /data/row /cache/row; echo $V"), "xx2");
+    assert_eq!(project.sh("db", "cat /data/row /cache/row /app/modules/a; echo $V"), "xxm2");
+    project.stack_file("services: {db: {build: db, volumes: ['rows:/data']}}\nvolumes: {rows: }");
+    assert!(project.run("plan").contains("no longer sees the data of its anonymous volume at /data"));
     let volumes = project.0.host_directory(&project.node("db")).join("state/volumes");
     project.0.stack_ok(&["rm", "shop"]);
     project.0.wait("their removal", || fs::read_dir(&volumes).unwrap().next().map_or(Ok(()), Err));

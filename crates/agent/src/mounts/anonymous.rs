@@ -22,6 +22,18 @@ pub(crate) fn of(engine: &Engine, container: &Container) -> Vec<ContainerVolume>
     all
 }
 
+/// The same without those that no program has seen yet: they must not keep a task on a host that cannot start it.
+pub(crate) fn in_use(engine: &Engine, container: &Container) -> Vec<ContainerVolume> {
+    let has_run = match &container.state {
+        ContainerState::Running { .. } | ContainerState::Removing => true,
+        ContainerState::Exited(status) => !status.is_failed_start() || container.starts > 1,
+        ContainerState::Created | ContainerState::Starting => container.starts > 1,
+    };
+    let mut volumes = of(engine, container);
+    volumes.retain(|volume| has_run || !volume.anonymous);
+    volumes
+}
+
 /// Gives a new container the anonymous volumes that the former containers of its slot have at the same paths.
 pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerConfig) -> Result<(), StepFailure> {
     config.labels.remove(INHERITED);
@@ -38,7 +50,7 @@ pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerC
         return Ok(());
     }
     former.sort_by_key(|container| std::cmp::Reverse(container.created_at));
-    let former: Vec<ContainerVolume> = former.iter().flat_map(|container| of(engine, container)).collect();
+    let former: Vec<ContainerVolume> = former.iter().flat_map(|container| in_use(engine, container)).collect();
     let mut inherited = Vec::new();
     for ContainerVolume { target, .. } in own {
         let is_same = |volume: &&ContainerVolume| volume.target.trim_end_matches('/') == target.trim_end_matches('/');

@@ -18,16 +18,13 @@ use crate::http::Refusal;
 pub(crate) async fn preview(
     State(volumes): State<RelativeVolumes>,
     Path(name): Path<String>,
-    Json(HostMountRequest { listing, mut tmpfs }): Json<HostMountRequest>,
+    Json(HostMountRequest { listing, is_for_data, mut tmpfs }): Json<HostMountRequest>,
 ) -> Result<Json<HostMountPreview>, Refusal> {
-    let conflicts = match listing {
-        Some(listing) => volumes.conflicts(&name, listing).await,
-        None => Ok(Vec::new()),
-    };
-    let conflicts = conflicts.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?;
+    let previewed = volumes.preview(&name, listing, is_for_data).await;
+    let (conflicts, is_written) = previewed.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?;
     // In doubt the user is warned.
     tmpfs.retain(|path| has_data(volumes.engine(), path).unwrap_or(true));
-    Ok(Json(HostMountPreview { conflicts, tmpfs_with_data: tmpfs }))
+    Ok(Json(HostMountPreview { conflicts, is_written, tmpfs_with_data: tmpfs }))
 }
 
 /// Makes room for a volume that moves here.

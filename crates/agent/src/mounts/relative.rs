@@ -25,7 +25,7 @@ use crate::host::StepFailure;
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause between scans is this multiple of their duration.
-const SCAN_PAUSE_FACTOR: u32 = 100;
+const SCAN_PAUSE_FACTOR: u32 = 30;
 
 /// Exclusive access to the shipped files of a volume.
 pub(crate) type Locked = OwnedMutexGuard<VolumeFiles>;
@@ -215,7 +215,7 @@ impl RelativeVolumes {
             if let Some((version, (unpacked, _lease))) = outdated {
                 this.engine.volumes().begin_use(&volume).map_err(other)?;
                 let in_use = newest_users(&this.engine.list()).contains_key(&volume);
-                let conflicts = files.update(&version, &unpacked, owner, in_use)?.len();
+                let conflicts = files.update(&version, &unpacked, owner, in_use, mount.is_for_data())?.len();
                 tracing::info!(volume, conflicts, "updated the shipped files");
             }
             // The shim copies the image's files only into an empty volume.
@@ -274,7 +274,7 @@ impl RelativeVolumes {
     pub async fn run(self, wake: Arc<Notify>, stop: CancellationToken) {
         let mut is_first = true;
         loop {
-            let begun = Instant::now();
+            let mut scanning = Duration::ZERO;
             // Hosts without such volumes do not list their containers.
             let has_any = std::mem::take(&mut is_first) || !self.known().volumes.is_empty();
             let users = if has_any { newest_users(&self.engine.list()) } else { BTreeMap::new() };
@@ -282,13 +282,16 @@ impl RelativeVolumes {
                 if let Err(error) = self.follow(&backing).await {
                     tracing::warn!(volume, %error, "cannot update the shipped files");
                 }
-                match self.scan(&volume).await {
+                let begun = Instant::now();
+                let scanned = self.scan(&volume).await;
+                scanning += begun.elapsed();
+                match scanned {
                     Ok(true) => wake.notify_one(),
                     Ok(false) => {}
                     Err(error) => tracing::warn!(volume, %error, "cannot scan a volume"),
                 }
             }
-            let pause = (begun.elapsed() * SCAN_PAUSE_FACTOR).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
+            let pause = (scanning * SCAN_PAUSE_FACTOR).clamp(MIN_SCAN_INTERVAL, MAX_SCAN_INTERVAL);
             if stop.run_until_cancelled(tokio::time::sleep(pause)).await.is_none() {
                 return;
             }
@@ -307,13 +310,22 @@ impl RelativeVolumes {
         Ok(())
     }
 
-    /// The conflicts that new files would have in a volume of this host.
-    pub(crate) async fn conflicts(&self, volume: &str, desired: Listing) -> io::Result<Vec<Conflict>> {
+    /// The conflicts that new files would have in a volume of this host, and whether a container has written to it.
+    pub(crate) async fn preview(
+        &self,
+        volume: &str,
+        desired: Option<Listing>,
+        is_for_data: bool,
+    ) -> io::Result<(Vec<Conflict>, bool)> {
         if self.engine.volumes().inspect(volume).is_err() {
-            return Ok(Vec::new());
+            return Ok((Vec::new(), false));
         }
         let mut files = self.lock(volume).await?;
-        blocking(move || files.conflicts(&desired)).await
+        blocking(move || {
+            let conflicts = desired.map(|desired| files.conflicts(&desired, is_for_data)).transpose()?;
+            Ok((conflicts.unwrap_or_default(), files.is_written()?))
+        })
+        .await
     }
 
     /// Removes a volume that has only unchanged shipped files. `ignore_ended`: also if ended containers have it.

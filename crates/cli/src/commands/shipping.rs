@@ -66,6 +66,7 @@ fn conflict_text(source: &str, node: &str, Conflict { path, kind }: &Conflict) -
         ConflictKind::Modified => format!("a container on {node} has changed it"),
         ConflictKind::Created => format!("a container on {node} has created its own"),
         ConflictKind::Database => format!("it holds a database on {node}"),
+        ConflictKind::Emptied => format!("it is empty here, and its files on {node} may be data"),
         ConflictKind::Type => format!("it has data on {node}, and is a file on one side and a directory on the other"),
     };
     format!("conflict: {} is not updated, because {reason}", shown(source, path))
@@ -81,6 +82,7 @@ impl Mounts {
             let request = MountRequest {
                 volume: path.volume.clone(),
                 targets: targets(spec, &path.volume),
+                is_for_data: path.writable && source.as_ref().is_some_and(Source::is_placeholder),
                 digest: source.as_ref().map(Source::digest),
                 listing: source.as_ref().map(|source| source.listing.clone()),
             };
@@ -94,7 +96,6 @@ impl Mounts {
             };
             let mount = Previewed { path, source, preview };
             mount.print_notes();
-            mount.warn_about_replicas(spec);
             mounts.push(mount);
         }
         Ok(Self(mounts))
@@ -117,7 +118,10 @@ impl Mounts {
 
     fn conflicts(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        for (source, MountHost { node, preview, problem }) in self.hosts() {
+        for (source, MountHost { node, preview, has_stranded_data, problem }) in self.hosts() {
+            if *has_stranded_data {
+                lines.push(format!("{node} has data of {source} from before it was lost, which no task sees. `stack volume backup --node {node}` saves it, `stack volume rm --node {node}` removes it"));
+            }
             lines.extend(
                 problem.iter().map(|problem| format!("conflicts of {source} on {node} are unknown: {problem}")),
             );
@@ -203,21 +207,6 @@ impl Previewed {
                 "{} is a symbolic link out of {name}: its target is not shipped",
                 shown(name, entry)
             ));
-        }
-    }
-
-    /// The loader gives this warning for a missing directory. It does not know that an existing one is empty.
-    fn warn_about_replicas(&self, spec: &StackSpec) {
-        let is_for_data = self.source.as_ref().is_some_and(Source::is_placeholder);
-        for (name, target) in targets(spec, &self.path.volume).into_iter().filter(|_| is_for_data) {
-            let Some(service) = spec.services.get(&name) else { continue };
-            let writes = service.container.mounts.iter().any(|mount| mount.target == target && !mount.read_only);
-            if writes && service.mode.slots() > Some(1) && service.placement.constraints.is_empty() {
-                output::data_warning(&format!(
-                    "the replicas of `{name}` do not share {}: each host has its own data (`stack explain E0909`)",
-                    self.path.source
-                ));
-            }
         }
     }
 

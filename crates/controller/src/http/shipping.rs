@@ -1,6 +1,6 @@
 //! Relative mounts: their preview, and the checks that keep a deploy from detaching their data.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::Json;
@@ -11,7 +11,7 @@ use stack_api::{ErrorCode, routes};
 use stack_model::node::SHIPS_FILES;
 use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
 use stack_model::spec::MountSource;
-use stack_model::{ContainerSpec, NodeId, Readiness, ServiceKey, StackName, StackSpec};
+use stack_model::{ContainerSpec, NodeId, Phase, Readiness, ServiceKey, StackName, StackSpec};
 use stack_planner::{State as ClusterState, volumes};
 
 use super::extract::{Body, Named, RequestId};
@@ -59,8 +59,13 @@ pub(super) async fn preview(
     let homes = state.volumes.get(&volume).map(volumes::VolumeHome::nodes).unwrap_or_default();
     let users = volumes::tasks(&state, &volume).map(|task| task.node);
     let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.readiness == Readiness::Ready);
-    let with_volume = homes.into_iter().chain(users.filter(is_up)).filter(|_| request.listing.is_some());
-    let mut hosts: BTreeMap<NodeId, Vec<TaskPath>> = with_volume.map(|node| (node, Vec::new())).collect();
+    let with_volume: BTreeSet<NodeId> = homes.into_iter().chain(users.filter(is_up)).collect();
+    // A host that was lost before it reported a first write has data that the state does not know.
+    let lost = state.tasks.values().filter(|task| task.service.stack == name && task.status.phase == Phase::Lost);
+    let lost = lost.filter(|task| task.spec.container.relative_mounts.contains_key(&request.volume));
+    let asked = with_volume.iter().copied().filter(|_| request.listing.is_some());
+    let asked = asked.chain(lost.map(|task| task.node).filter(is_up));
+    let mut hosts: BTreeMap<NodeId, Vec<TaskPath>> = asked.map(|node| (node, Vec::new())).collect();
     for (service, path) in &request.targets {
         let key = ServiceKey { stack: name.clone(), service: service.clone() };
         for task in state.tasks_of(&key).filter(|task| task.is_active() && has_tmpfs(&task.spec.container, path)) {
@@ -70,7 +75,9 @@ pub(super) async fn preview(
     let path = routes::fill(routes::HOST_VOLUME_PREVIEW.path, &[&volume]);
     let hosts = hosts.into_iter().filter_map(|(node, tmpfs)| Some((state.nodes.get(&node)?, tmpfs)));
     let questions = hosts.map(|(node, tmpfs)| {
-        let body = HostMountRequest { listing: request.listing.clone(), tmpfs };
+        let is_home = with_volume.contains(&node.id);
+        let listing = request.listing.as_ref().filter(|_| is_home).cloned();
+        let body = HostMountRequest { listing, is_for_data: request.is_for_data, tmpfs };
         let (context, route, request_id) = (&context, (http::Method::POST, path.as_str()), &request_id);
         async move {
             let response = match node.readiness {
@@ -78,8 +85,9 @@ pub(super) async fn preview(
                 Readiness::Down => Err(Failure::new(ErrorCode::Unavailable, "it is down")),
             };
             let problem = response.as_ref().err().map(|failure| failure.0.message.clone());
-            let preview = response.unwrap_or(HostMountPreview { conflicts: Vec::new(), tmpfs_with_data: body.tmpfs });
-            MountHost { node: node.name.clone(), preview, problem }
+            let preview =
+                response.unwrap_or(HostMountPreview { tmpfs_with_data: body.tmpfs, ..HostMountPreview::default() });
+            MountHost { node: node.name.clone(), has_stranded_data: preview.is_written && !is_home, preview, problem }
         }
     });
     Ok(Json(MountPreview { stored: stored(&state, &name, &request), hosts: join_all(questions).await }))
@@ -99,7 +107,9 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
     if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
         return refuse(format!("the files of `{}` were not uploaded", mount.source), "deploy with `stack deploy`");
     }
-    let Some(old) = state.stacks.get(&spec.name).map(|stack| &stack.spec) else { return Ok(Vec::new()) };
+    let Some(old) = state.stacks.get(&spec.name).map(|stack| &stack.spec) else {
+        return Ok(unshared(state, None, spec));
+    };
     let full_name = |spec: &StackSpec, key: &String| {
         spec.volumes.get(key).and_then(|volume| volume.name.clone()).unwrap_or_else(|| format!("{}_{key}", spec.name))
     };
@@ -118,10 +128,23 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
             );
         }
     }
-    let mut warnings = Vec::new();
+    let mut warnings = unshared(state, Some(old), spec);
     for (name, service) in &spec.services {
         let Some(before) = old.services.get(name).map(|service| &service.container) else { continue };
         let after = &service.container;
+        for config in &before.configs {
+            let mount = volume_at(after, &config.target).and_then(|key| after.relative_mounts.get(key));
+            if let Some(RelativeMount { source, files: Shipment::Missing, .. }) = mount {
+                return refuse(
+                    format!(
+                        "`{source}` does not exist, so `{name}` would get an empty directory in place of the file {}",
+                        config.target
+                    ),
+                    "create the file, or remove the mount",
+                );
+            }
+        }
+        warnings.extend(covered(state, &ServiceKey { stack: spec.name.clone(), service: name.clone() }, after));
         for target in before.mounts.iter().map(|mount| &mount.target) {
             let Some(key) = volume_at(before, target) else { continue };
             let (volume, new) = (full_name(old, key), volume_at(after, target));
@@ -144,4 +167,39 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
         }
     }
     Ok(warnings)
+}
+
+/// Pure. Warnings about anonymous volumes of running tasks that another mount replaces.
+fn covered(state: &ClusterState, key: &ServiceKey, desired: &ContainerSpec) -> Vec<String> {
+    let active = state.tasks_of(key).filter(|task| task.is_active());
+    let paths: BTreeSet<&str> =
+        active.flat_map(|task| &task.status.anonymous_volumes).map(|path| path.trim_end_matches('/')).collect();
+    let others = desired.mounts.iter().filter(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }));
+    let warning = |path: &str| {
+        format!(
+            "`{}` no longer sees the data of its anonymous volume at {path}. Copy it with `stack cp` before this deploy, or after an immediate `stack rollback`",
+            key.service
+        )
+    };
+    others.map(|mount| mount.target.as_str()).filter(|path| paths.contains(path)).map(warning).collect()
+}
+
+/// Pure. Warnings about relative mounts with data whose services have, or had until now, several replicas.
+fn unshared(state: &ClusterState, old: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
+    let is_spread = |service: &stack_model::ServiceSpec| {
+        service.mode.slots().is_some_and(|slots| slots > 1) && service.placement.constraints.is_empty()
+    };
+    let mut warnings = Vec::new();
+    for (name, service) in spec.services.iter().filter(|_| state.nodes.len() > 1) {
+        let was_spread = old.and_then(|old| old.services.get(name)).is_some_and(is_spread);
+        for (key, mount) in service.container.relative_mounts.iter().filter(|_| was_spread || is_spread(service)) {
+            if mount.is_for_data() || mount.writable && state.volumes.contains_key(&format!("{}_{key}", spec.name)) {
+                let source = &mount.source;
+                warnings.push(format!(
+                    "each host with a replica of `{name}` has its own data in {source} (`stack explain E0909`)"
+                ));
+            }
+        }
+    }
+    warnings
 }

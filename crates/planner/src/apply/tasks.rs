@@ -84,7 +84,6 @@ pub(super) fn take_report(state: &mut State, report: Report) -> bool {
         // Its container was made: its volumes are there.
         let begins = task.status.phase < Phase::Running && status.phase >= Phase::Running && status.container.is_some();
         let before = std::mem::replace(&mut task.status, status);
-        volumes::note_written(&mut state.volumes, task, &before.written_volumes);
         if begins {
             volumes::note(&mut state.volumes, task, with_paths);
         }
@@ -93,6 +92,7 @@ pub(super) fn take_report(state: &mut State, report: Report) -> bool {
             end_draining(state, id);
             networks::leave(state, id, &spec);
         }
+        volumes::note_written(state, id, &before.written_volumes);
     }
     any
 }

@@ -94,3 +94,16 @@ fn the_heir_of_an_anonymous_volume_waits_on_the_same_host() {
     let heir = cluster.active("shop/web").into_iter().find(|new| new.id != task.id).unwrap();
     assert!(heir.held && heir.node == task.node, "{heir:?}");
 }
+
+#[test]
+fn a_survivor_keeps_its_own_copy_after_another_replica_wrote_first() {
+    let (mut cluster, first, _) = deployed(site("1"));
+    cluster.scale("shop/web", 2);
+    cluster.settle_over_time();
+    let second = cluster.active("shop/web").into_iter().find(|task| task.node != first.node).unwrap();
+    cluster.say(second.id, |status| status.written_volumes = ["shop_html".to_owned()].into());
+    cluster.deploy(site("2"));
+    cluster.settle_over_time();
+    assert_eq!(cluster.active("shop/web")[0].node, first.node);
+    assert_eq!(cluster.state.volumes["shop_html"].nodes().len(), 2);
+}

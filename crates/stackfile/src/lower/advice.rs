@@ -81,7 +81,11 @@ fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     for (name, service) in spec.services.iter().filter(|(_, service)| is_spread(service)) {
         for mount in service.container.mounts.iter().filter(|mount| !mount.read_only) {
             let MountSource::Volume { name: Some(key), .. } = &mount.source else { continue };
-            let Some(volume) = spec.volumes.get(key).filter(|_| !has_shipped_files(service, key)) else { continue };
+            // Only the cluster knows whether a relative mount has data, so it gives this warning for them.
+            let Some(volume) = spec.volumes.get(key).filter(|_| !service.container.relative_mounts.contains_key(key))
+            else {
+                continue;
+            };
             if volume.driver_options.is_empty() && !volume.start_empty && !volume.per_replica {
                 let message =
                     format!("the replicas of `{name}` do not share volume `{key}`: each host has its own data");

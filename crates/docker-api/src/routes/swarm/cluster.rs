@@ -90,7 +90,7 @@ impl Joining {
         let is_separate = !data_path.is_empty() && data_path != host_and_port(&self.advertise_addr).0;
         let refusals = [
             (is_separate, "DataPathAddr", "overlay networks use the advertised address"),
-            (![0, 4789].contains(&self.data_path_port), "DataPathPort", "overlay networks use port 4789"),
+            (![0, 4789, 4792].contains(&self.data_path_port), "DataPathPort", "overlay networks use port 4792"),
             (!["", "active"].contains(&self.availability.as_str()), "Availability", "use `docker node update`"),
             (self.auto_lock_managers, "AutoLockManagers", "encrypt the disks of the controllers"),
             (self.force_new_cluster, "ForceNewCluster", "use `stack cluster recover`"),
