@@ -66,7 +66,9 @@ pub(super) async fn edit(
     }
     tracing::info!(service = service.as_ref().map(ServiceName::as_str), force, "edit");
     let command = Command::EditStack { spec: Box::new(spec), expected_revision, service, force };
-    Ok(written(context.store.propose_from(&command, &request, name_of(&peer), None).await?))
+    let applied = context.store.propose_from(&command, &request, name_of(&peer), None).await?;
+    // A new stamp alone is no change of the stack.
+    Ok(written(Applied { changed: applied.changed && applied.revision != expected_revision, ..applied }))
 }
 
 /// Names for the audit trail.

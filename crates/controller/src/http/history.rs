@@ -99,5 +99,9 @@ pub(super) async fn rollback(
         service => Command::EditStack { spec, expected_revision: revision, service, force: false },
     };
     let applied = context.store.propose_from(&command, &request, name_of(&peer), None).await?;
-    Ok(Json(RollbackResponse { revision: applied.revision, changed: applied.changed, to }))
+    Ok(Json(RollbackResponse {
+        revision: applied.revision,
+        changed: applied.changed && applied.revision != revision,
+        to,
+    }))
 }

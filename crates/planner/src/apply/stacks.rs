@@ -82,10 +82,13 @@ pub(super) fn put_stack(
             stack.origin.clone_from(&entry.origin);
         }
         let revision = stack.revision;
-        if let Scope::Service { service: Some(service), .. } = scope {
-            super::stamps::touch(state, &ServiceKey { stack: spec.name, service: service.clone() });
-        }
-        return Ok(Applied { revision, changed: false, skipped: 0 });
+        let changed = match scope {
+            Scope::Service { service: Some(service), .. } => {
+                super::stamps::touch(state, &ServiceKey { stack: spec.name, service: service.clone() })
+            }
+            Scope::Service { service: None, .. } | Scope::Stack => false,
+        };
+        return Ok(Applied { revision, changed, skipped: 0 });
     }
 
     state.networks = networks;

@@ -14,13 +14,13 @@ pub(crate) fn present(state: &State) -> Stamp {
 }
 
 /// Stamps a service after an edit that changed nothing: Docker's clients take a new `Version.Index` as the receipt of their update.
-pub(super) fn touch(state: &mut State, key: &ServiceKey) {
-    let stamp = present(state);
-    if state.controllers_know(SWARM_OPTIONS)
-        && let Some(record) = state.services.get_mut(key).and_then(|service| service.record.as_mut())
-    {
-        record.stamp = stamp;
-    }
+/// Returns whether it did.
+pub(super) fn touch(state: &mut State, key: &ServiceKey) -> bool {
+    let (stamp, is_known) = (present(state), state.controllers_know(SWARM_OPTIONS));
+    let record = state.services.get_mut(key).and_then(|service| service.record.as_mut());
+    let Some(record) = record.filter(|_| is_known) else { return false };
+    record.stamp = stamp;
+    true
 }
 
 /// Costs as much as the entry changed.

@@ -48,7 +48,7 @@ fn each_change_of_a_service_has_a_stamp_and_a_rollout_its_end() {
     let mut cluster = running(1, app("web:1", 1));
     let record = |cluster: &Cluster| cluster.service("app/api").record.clone().unwrap();
     let (first, task) = (record(&cluster), cluster.active("app/api")[0].id);
-    assert!(!cluster.must(edit_api(&cluster, app("web:1", 1), false)).changed);
+    assert_eq!(cluster.must(edit_api(&cluster, app("web:1", 1), false)).revision, first.stamp.revision);
     assert!(record(&cluster).stamp.revision > first.stamp.revision);
     let forced = cluster.must(edit_api(&cluster, app("web:1", 1), true));
     assert_eq!(record(&cluster).rollout, None);

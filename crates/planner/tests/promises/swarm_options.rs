@@ -54,6 +54,6 @@ fn an_edit_without_a_change_gives_only_a_new_stamp() {
     let applied =
         cluster.must(Command::EditStack { spec: Box::new(spec), expected_revision: revision, service, force: false });
     let web = cluster.service("app/web");
-    assert_eq!((applied.changed, applied.revision, web.version), (false, revision, revision));
+    assert_eq!((applied.changed, applied.revision, web.version), (true, revision, revision));
     assert!(web.record.as_ref().unwrap().stamp.revision > revision);
 }
