@@ -61,6 +61,12 @@ pub(crate) async fn exec(
     Path(task): Path<String>,
     body: Body,
 ) -> Result<Response, Refusal> {
+    // A client that disconnects cancels this handler. In the middle of the start, that would leave a process that nothing ends.
+    let start = tracing::Instrument::in_current_span(start_command(engine, task, body));
+    tokio::spawn(start).await.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?
+}
+
+async fn start_command(engine: Engine, task: String, body: Body) -> Result<Response, Refusal> {
     let (wanted, incoming) = begin::<ExecRequest>(body).await?;
     let container = running(&engine, &task)?;
     if wanted.command.is_empty() {

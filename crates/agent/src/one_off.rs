@@ -128,10 +128,11 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
     let attachment = engine.attach_patiently(&id, streams).await.map_err(|error| internal(&error))?;
     let (sender, answer) = outgoing();
     let locks = relative.before_start(&id).await.map_err(refusal)?;
-    let started = engine.start(&id).await;
-    drop(locks);
+    // A client that disconnects must not cancel the start half-way.
     tokio::spawn(async move {
         let _cleaning = cleaning;
+        let started = engine.start(&id).await;
+        drop(locks);
         match started {
             Ok(()) => task_streams::carry(engine, Process::OneOff(id), attachment, incoming, sender).await,
             Err(error) => {
