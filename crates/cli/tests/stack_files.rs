@@ -297,7 +297,7 @@ fn the_examples_of_the_repository_are_fine() {
             seen += 1;
             let project = Project::new(&[]);
             for verb in ["check", "config"] {
-                let output = project.run(&[verb, path.to_str().unwrap()], &[]);
+                let output = project.run(&[verb, path.to_str().unwrap()], &[("DATABASE_PASSWORD", "secret")]);
                 assert!(output.status.success(), "{}: {}", path.display(), told(&output));
             }
         }

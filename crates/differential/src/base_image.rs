@@ -21,6 +21,7 @@ pub fn import(daemon: &Daemon) -> io::Result<()> {
         ("bin/busybox", 0o755, 0, File(&busybox)),
         ("data", 0o750, 1000, Directory),
         ("data/seed", 0o640, 1000, File(b"seed\n")),
+        ("data/sub", 0o770, 1000, Directory),
         ("etc/group", 0o644, 0, File(GROUP)),
         ("etc/passwd", 0o644, 0, File(PASSWD)),
         ("home/app", 0o755, 1000, Directory),

@@ -244,7 +244,7 @@ pub fn killed_under_a_policy() {
         assert_eq!(kill_shims(&host, &id, "run"), 1);
         until("it is started again", || {
             let found = inspect(&host).unwrap();
-            found["RestartCount"] == round && found["State"]["Running"] == true && found["State"]["Pid"] != before
+            found["RestartCount"] == round && found["State"]["Status"] == "running" && found["State"]["Pid"] != before
         })
         .unwrap();
         let old = i32::try_from(before.as_i64().unwrap()).unwrap();

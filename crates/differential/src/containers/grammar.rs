@@ -4,7 +4,7 @@ use super::{Action, Command, Program, Sequence};
 use crate::random::Random;
 
 /// Few, so that mounts meet each other, links, and the generated files.
-const TARGETS: &str = "«/data¦/data¦/mnt¦/mnt/sub¦/new/deep¦@RUN@¦/tmp¦/srv¦/etc»";
+const TARGETS: &str = "«/data¦/data/sub¦/mnt¦/mnt/sub¦/new/deep¦@RUN@¦/tmp¦/srv¦/etc»";
 
 const USER: &str = r#"User="«app¦1000¦1234¦app:staff¦5:6¦root¦0:50¦nobody¦«missing¦app:missing¦:50¦app:»»""#;
 const ENV: &str = r#"Env=["«A=1¦A=¦A=b=c d¦BASE¦BASE=own¦HOME=¦HOME=/h¦PATH=/bin¦HOSTNAME=h¦TERM=vt100»"]"#;
