@@ -57,6 +57,7 @@ pub(crate) fn replace(root: &mut Node, directory: &str, reader: &dyn Files, jour
     let mut usages = usages(root, directory, reader);
     usages.retain(|_, usage| usage.is_supported());
     note_nested(&usages, journal);
+    note_collisions(&usages, journal);
     let Some(top) = root.as_mapping_mut() else { return Vec::new() };
     for (_, entry) in top.get_mut("services").and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
         if let Some(service) = entry.node.as_mapping_mut() {
@@ -135,6 +136,21 @@ fn new_key(written: &str, taken: &mut BTreeSet<String>) -> String {
         number += 1;
     }
     key
+}
+
+/// Once the stack is removed, no controller can notice that two paths have swapped their volumes.
+fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
+    let mut first_by_key: IndexMap<String, &MountedPath> = IndexMap::new();
+    for Usage { mounted, place, .. } in usages.values() {
+        let first = *first_by_key.entry(new_key(&mounted.source, &mut BTreeSet::new())).or_insert(mounted);
+        if first != mounted && (first.writable || mounted.writable) {
+            let message = format!(
+                "`{}` has the volume `{}`, and `{}` has `{}`: their order in the file decides, so keep it",
+                first.source, first.volume, mounted.source, mounted.volume
+            );
+            journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
+        }
+    }
 }
 
 /// Compose shows the writes below one path in the other one, too.

@@ -477,6 +477,7 @@ fn a_small_read_only_file_is_a_config_and_a_socket_is_refused() {
         assert!(with(mount).unwrap_err().contains("E0603"), "{mount}");
     }
     assert!(render_all(&with("'.:/app', './data:/data'").unwrap().warnings).contains("separate volumes"));
+    assert!(render_all(&with("'./a/b:/a', './a-b:/b'").unwrap().warnings).contains("`./a-b` has `a-b-2`"));
 }
 
 #[test]

@@ -194,7 +194,7 @@ impl RelativeVolumes {
         Ok(true)
     }
 
-    /// Gives a volume the files of a container. `retry_conflicts`: also if it has this version, but for conflicts.
+    /// Gives a volume the files of a container. `retry_conflicts`: merge the same version again if it had conflicts.
     async fn update(&self, mut files: Locked, backing: &Backing, retry_conflicts: bool) -> io::Result<Locked> {
         let Backing { volume, mount, owner, mountpoints } = backing.clone();
         let outdated = match mount.shipped() {

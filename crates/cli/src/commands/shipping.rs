@@ -18,7 +18,7 @@ use crate::request::SLOW;
 use crate::stack_files::with_home;
 use crate::{output, prompt};
 
-/// A deploy prints so many conflicts; `stack plan` prints all.
+/// The most conflicts that a deploy prints; `stack plan` prints all.
 const MAX_WARNINGS: usize = 20;
 
 struct Previewed {
