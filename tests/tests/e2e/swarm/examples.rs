@@ -52,6 +52,14 @@ fn lacks_a_path(service: &Value) -> bool {
     paths.any(|path| !path.ends_with("docker.sock") && !Path::new(path).exists())
 }
 
+/// As in Swarm, each update gives a service a new version, also one that changes nothing.
+fn unstamped(mut services: Value) -> Value {
+    for service in services.as_array_mut().expect("a list") {
+        (service["Version"], service["UpdatedAt"]) = (Value::Null, Value::Null);
+    }
+    services
+}
+
 #[test]
 fn example_files_are_deployed_and_removed() {
     let cluster = cluster(3, 1, &[]);
@@ -85,8 +93,10 @@ fn example_files_are_deployed_and_removed() {
                 false => Err(cluster.stack_ok(&["ps"])),
             }
         });
+        let history = cluster.json(&["history", name]);
         docker.ok(&deploy);
-        assert_eq!(get(&docker.socket, "/services"), services, "the same file changes {name}");
+        assert_eq!(unstamped(get(&docker.socket, "/services")), unstamped(services), "the same file changes {name}");
+        assert_eq!(cluster.json(&["history", name]), history);
         docker.ok(&format!("stack rm {name}"));
         cluster.wait("no stack", || Some(cluster.json(&["ls"])).filter(|all| *all != json!([])).map_or(Ok(()), Err));
     }
