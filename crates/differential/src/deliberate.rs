@@ -183,10 +183,21 @@ const LIST: &[Deliberate] = &[
         when: |found, case| found.ours == "128" && case.contains("=\"container:"),
         reason: "a failed start has its own exit code; Docker can keep an earlier one",
     },
+    Deliberate {
+        keys: &["diff "],
+        when: |found, case| {
+            let before = case.split("/changes").next().unwrap_or_default();
+            let is_working_dir = case.contains(&format!("WorkingDir=\"{}", found.key.trim_start_matches("diff ")));
+            found.ours.is_empty() && is_working_dir && !before.contains("/start")
+        },
+        reason: "a creation does not mount the image, so `diff` has a new working directory only after the first start",
+    },
     // Containers: events.
     Deliberate {
         keys: &["event.exec_"],
-        when: |found, case| case.contains("StartInterval") && found.ours.len() < found.docker.len(),
+        when: |found, case| {
+            case.contains("StartInterval") && without_failed_starts(&found.ours).len() < found.docker.len()
+        },
         reason: "health checks send no exec events, which would push all others out of the history",
     },
     Deliberate {
@@ -236,7 +247,7 @@ const LIST: &[Deliberate] = &[
         keys: &["inside.mount"],
         when: |found, _| {
             found.ours.starts_with("tmpfs")
-                && ["750", "755", "2775"]
+                && ["750", "755", "770", "2775"]
                     .iter()
                     .any(|mode| found.ours.replace(&format!(",mode={mode}"), "") == found.docker)
         },

@@ -177,14 +177,22 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
         if let (MountSource::Bind { copy_up: true, .. }, Some(Source { tree, is_directory: true })) =
             (&mount.source, source)
         {
+            let working_dir = &launch.process.working_dir;
+            let is_read_only = mount.attributes & libc::MOUNT_ATTR_RDONLY != 0;
+            if is_read_only && launch.process.make_working_dir && Path::new(working_dir).starts_with(&mount.target) {
+                // It can only come into this volume with the files of the image.
+                root_path::open_or_make(root, working_dir, Make::Directory, Links::Follow)
+                    .during(|| format!("make the working directory {working_dir}"))?;
+            }
             copy_up::fill_from(root, &mount.target, tree.as_fd(), attributes_of_volumes(launch))
                 .during(|| format!("copy the image's {} into the new volume", mount.target))?;
         }
     }
+    let mut read_only = Vec::new();
     for (mount, source) in mounts {
         match (&mount.source, source) {
             (MountSource::Filesystem { kind, source, options, strict_target }, _) => {
-                mount_filesystem(root, mount, kind, source, options, *strict_target)?;
+                read_only.extend(mount_filesystem(root, mount, kind, source, options, *strict_target)?);
                 // Its files belong to whoever makes them, but its root to root of the host.
                 if let Some(users) = launch.users.as_ref().filter(|_| kind == "devpts") {
                     own_mounted(root, &mount.target, users.ids)?;
@@ -213,6 +221,10 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
         let path = &launch.process.working_dir;
         root_path::open_or_make(root, path, Make::Directory, Links::Follow)
             .during(|| format!("make the working directory {path}"))?;
+    }
+    for tmpfs in read_only {
+        mount_setattr(tmpfs.as_fd(), libc::MOUNT_ATTR_RDONLY, 0, false)
+            .during(|| "make a tmpfs read-only".to_owned())?;
     }
     umask(Mode::from_bits_truncate(0o022));
     Ok(())
@@ -276,6 +288,7 @@ pub fn mark(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Returns a tmpfs that the caller still has to make read-only, once the mountpoints within it exist.
 fn mount_filesystem(
     root: BorrowedFd<'_>,
     mount: &Mount,
@@ -283,7 +296,7 @@ fn mount_filesystem(
     source: &str,
     options: &[(String, Option<String>)],
     strict: bool,
-) -> Result<(), Failure> {
+) -> Result<Option<OwnedFd>, Failure> {
     let step = || format!("mount {kind} at {}", mount.target);
     let mut options = options.to_vec();
     if kind == "tmpfs" && !strict && !options.iter().any(|(key, _)| key == "mode") {
@@ -301,8 +314,10 @@ fn mount_filesystem(
             failure(FailureKind::Kernel, step(), error.to_string())
         }
     })?;
-    let tree = new_filesystem(kind, source, &options, mount.attributes).during(step)?;
-    move_mount(tree.as_fd(), target.as_fd()).during(step)
+    let deferred = if kind == "tmpfs" && !strict { mount.attributes & libc::MOUNT_ATTR_RDONLY } else { 0 };
+    let tree = new_filesystem(kind, source, &options, mount.attributes & !deferred).during(step)?;
+    move_mount(tree.as_fd(), target.as_fd()).during(step)?;
+    Ok((deferred != 0).then_some(tree))
 }
 
 /// Gives what is mounted at a place to root of the container.

@@ -40,6 +40,7 @@ pub async fn create(
     let asked = CreateRequest::read(&bytes(&mut request).await?)?;
     let platform = parameters.text("platform").map(str::to_owned);
     let between = daemon.networks_between_hosts().await;
+    daemon.fill_data_containers(&asked).await;
     let creation = {
         let daemon = daemon.clone();
         let work = move || daemon.decide(asked, platform.as_deref(), &between, version);
@@ -60,6 +61,19 @@ pub(super) fn container_name(text: &str) -> Result<String, DecodeError> {
 }
 
 impl Daemon {
+    /// Volumes are filled when their container is first mounted, and the source of `--volumes-from` may never start.
+    async fn fill_data_containers(&self, asked: &CreateRequest) {
+        for text in asked.volumes_from() {
+            let name = text.rsplit_once(':').map_or(text.as_str(), |(name, _)| name);
+            let Ok(source) = select::container(&self.engine.meant_by(name), name) else { continue };
+            if source.starts == 0
+                && let Err(error) = self.engine.stat_path(&source.id, "/").await
+            {
+                tracing::warn!(container = %source.id, %error, "cannot fill the volumes of a data container");
+            }
+        }
+    }
+
     /// What a request means on this host. Reads the disk, and makes the volumes that it names.
     fn decide(
         &self,

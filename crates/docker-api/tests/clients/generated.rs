@@ -58,3 +58,33 @@ fn a_created_container_has_its_settings_and_directories() {
         assert_eq!(served.put("/containers/web/archive?path=/new/app", archive()).await.0, 200);
     });
 }
+
+#[test]
+fn a_read_only_tmpfs_can_have_a_volume_within_it() {
+    served("generated-nested", async |served| {
+        let script = "echo >/outer/inner/a && echo inner; (echo >/outer/a) 2>&- || echo read-only";
+        let line = ["run", "--rm", "--tmpfs", "/outer:ro", "-v", "/outer/inner", "made:1", "sh", "-c", script];
+        assert_eq!(run(&served, &line).await.trim(), "inner\nread-only");
+    });
+}
+
+#[test]
+fn read_only_volumes_have_the_files_of_a_data_container_and_the_working_directory() {
+    served("generated-filled", async |served| {
+        run(&served, &["create", "--name", "data", "-v", "/bin", "made:1", "sh"]).await;
+        let line = [
+            "run",
+            "--volumes-from",
+            "data:ro",
+            "-v",
+            "work:/srv:ro",
+            "-w",
+            "/srv/w",
+            "made:1",
+            "/bin/sh",
+            "-c",
+            "pwd",
+        ];
+        assert_eq!(run(&served, &line).await.trim(), "/srv/w");
+    });
+}
