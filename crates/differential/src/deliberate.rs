@@ -239,6 +239,14 @@ const LIST: &[Deliberate] = &[
         reason: "users and groups come from the files that the container sees; Docker reads those of the image below a mount",
     },
     Deliberate {
+        keys: &["inside.mount /data/"],
+        when: |found, case| {
+            case.contains(r#"ReadonlyPaths=["/data"]"#)
+                && found.ours.replace(",mode=770", "").replace(" ro,", " rw,") == found.docker
+        },
+        reason: "a path of ReadonlyPaths is read-only with the mounts below it",
+    },
+    Deliberate {
         keys: &["inside.file /etc/mtab"],
         when: |found, case| found.ours.is_empty() && mounts_etc(case) && case.contains("/archive"),
         reason: "/etc/mtab is made at the start, so a volume on /etc that an earlier copy has filled lacks it",
