@@ -134,7 +134,7 @@ impl OutputOptions {
         self.compression.is_some() || !self.annotations.is_empty()
     }
 
-    /// The format of the image of a platform, whose base image has so many layers.
+    /// The format of the image of a platform, given the number of layers of its base image.
     pub fn format(&self, platform: &Platform, base_layers: usize) -> StepFormat {
         let own = self.annotations.iter().filter(|(only, ..)| only.as_ref().is_none_or(|only| only == platform));
         StepFormat {

@@ -96,7 +96,7 @@ impl Engine {
             data.paused = false;
         }
         crash_point!("end.noticed");
-        // Before the exit is visible, so that nobody takes it for the last one.
+        // Before the exit is visible, so that a polling client does not take it for the final exit.
         self.restart_by_policy(slot, &status);
         // Told before the clearing up, which takes longer; a new start waits for its turn.
         self.record_end(slot, status).await;
