@@ -27,6 +27,14 @@ impl ImageStore {
         Session::to_registry(&self.inner.registries, reference, None).manifest(asked).await
     }
 
+    /// The length of a blob. `None`: the registry does not state it.
+    ///
+    /// # Errors
+    /// When the registry cannot be reached, does not have it or does not allow it.
+    pub async fn upstream_blob_bytes(&self, reference: &Reference, digest: &Digest) -> Result<Option<u64>, PullError> {
+        Session::to_registry(&self.inner.registries, reference, None).head_blob(digest).await
+    }
+
     /// Sends a blob of `size` bytes to `writer`, also across broken connections. The receiver verifies it.
     ///
     /// # Errors

@@ -19,7 +19,7 @@ use crate::download::Download;
 use crate::ranges::{Asked, asked};
 use crate::refusal::Refusal;
 use crate::registry::Inner;
-use crate::upstream::Source;
+use crate::upstream::{Places, Source, places};
 
 /// How much of a file is read at once, in bytes.
 const PIECE: usize = 256 << 10;
@@ -79,8 +79,20 @@ impl Inner {
         }
     }
 
-    pub(crate) async fn get_blob(self: &Arc<Self>, parts: &Parts, digest: &Digest) -> Result<Response, Refusal> {
-        let (place, length) = self.find_blob(digest).await?.ok_or_else(|| Refusal::BlobUnknown(digest.clone()))?;
+    pub(crate) async fn get_blob(
+        self: &Arc<Self>,
+        parts: &Parts,
+        repository: &str,
+        digest: &Digest,
+        namespace: Option<&str>,
+    ) -> Result<Response, Refusal> {
+        let mut found = self.find_blob(digest).await?;
+        let Places { own, source } = places(repository, namespace, &self.settings.upstreams);
+        // Behind a load balancer another host has fetched the manifest. A push asks with HEAD, and must still upload the blob.
+        if let Some(source) = source.filter(|_| found.is_none() && (own.is_none() || parts.method == Method::GET)) {
+            found = self.mirrored_blob_bytes(&source, digest).await?.map(|bytes| (Place::Upstream(source), bytes));
+        }
+        let (place, length) = found.ok_or_else(|| Refusal::BlobUnknown(digest.clone()))?;
         if let Some(unchanged) = unchanged(&parts.headers, digest) {
             return Ok(unchanged);
         }

@@ -226,6 +226,15 @@ impl Inner {
         }
     }
 
+    /// The length of a blob of another registry whose manifest this host does not know.
+    pub(crate) async fn mirrored_blob_bytes(&self, source: &Source, digest: &Digest) -> Result<Option<u64>, Refusal> {
+        let Some(reference) = source.pinned(digest) else { return Ok(None) };
+        match self.store.upstream_blob_bytes(&reference, digest).await {
+            Err(PullError::NotFound { .. } | PullError::Unauthorized { .. } | PullError::Denied { .. }) => Ok(None),
+            found => found.map_err(|error| refused(&error)),
+        }
+    }
+
     /// What this host or the cluster has.
     async fn known(&self, name: &str, target: &Target) -> Option<Found> {
         if let Target::Digest(digest) = target

@@ -205,8 +205,10 @@ impl Inner {
             (Route::Manifest { repository, target }, &Method::DELETE) => {
                 self.delete_manifest(&repository, &target).await
             }
-            (Route::Blob { digest }, _) if is_read => self.get_blob(parts, &digest).await,
-            (Route::Blob { digest }, &Method::DELETE) => self.delete_blob(&digest).await,
+            (Route::Blob { repository, digest }, _) if is_read => {
+                self.get_blob(parts, &repository, &digest, query.get("ns").map(String::as_str)).await
+            }
+            (Route::Blob { digest, .. }, &Method::DELETE) => self.delete_blob(&digest).await,
             (Route::Uploads { repository }, &Method::POST) => self.start_upload(parts, &repository, query, body).await,
             (Route::Upload { repository, id }, _) if is_read => self.upload_status(&repository, &id),
             (Route::Upload { repository, id }, &Method::PATCH) => self.add_chunk(parts, &repository, &id, body).await,

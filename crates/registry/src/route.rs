@@ -18,7 +18,7 @@ pub(crate) enum Route {
     /// `NAME/manifests/REFERENCE`.
     Manifest { repository: String, target: Target },
     /// `NAME/blobs/DIGEST`.
-    Blob { digest: Digest },
+    Blob { repository: String, digest: Digest },
     /// `NAME/blobs/uploads/`.
     Uploads { repository: String },
     /// `NAME/blobs/uploads/ID`.
@@ -69,8 +69,7 @@ pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
         return Ok(Route::Upload { repository: named(repository)?, id: last.to_owned() });
     }
     if let Some(repository) = rest.strip_suffix("/blobs") {
-        named(repository)?;
-        return Ok(Route::Blob { digest: digest(last)? });
+        return Ok(Route::Blob { repository: named(repository)?, digest: digest(last)? });
     }
     if let Some(repository) = rest.strip_suffix("/referrers") {
         return Ok(Route::Referrers { repository: named(repository)?, subject: digest(last)? });
@@ -112,7 +111,7 @@ mod tests {
                 &format!("blobs/uploads/manifests/{digest}"),
                 Route::Manifest { repository: "blobs/uploads".into(), target: Target::Digest(digest.clone()) },
             ),
-            (&format!("a/b/blobs/{digest}"), Route::Blob { digest: digest.clone() }),
+            (&format!("a/b/blobs/{digest}"), Route::Blob { repository: "a/b".into(), digest: digest.clone() }),
             ("a/blobs/uploads/", Route::Uploads { repository: a() }),
             ("a/blobs/uploads/1f", Route::Upload { repository: a(), id: "1f".into() }),
             (&format!("a/referrers/{digest}"), Route::Referrers { repository: a(), subject: digest.clone() }),

@@ -182,6 +182,20 @@ impl<'a> Session<'a> {
         .await
     }
 
+    /// The length of a blob, if the registry states it.
+    pub(crate) async fn head_blob(&self, digest: &Digest) -> Result<Option<u64>, PullError> {
+        let (path, what) = (&format!("blobs/{digest}"), &format!("content {digest} of {}", self.repository));
+        self.first(|endpoint| {
+            let ask = async move {
+                let answer = self.request(endpoint, Method::HEAD, path, None, None, what).await?;
+                let length = answer.headers().get(reqwest::header::CONTENT_LENGTH);
+                Ok(length.and_then(|value| value.to_str().ok()?.parse().ok()))
+            };
+            ask.boxed()
+        })
+        .await
+    }
+
     /// A manifest or index, by tag or digest, verified.
     pub(crate) async fn manifest(&self, tag_or_digest: &str) -> Result<(Digest, Vec<u8>), PullError> {
         let path = format!("manifests/{tag_or_digest}");

@@ -69,6 +69,16 @@ async fn images_come_through_and_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_blob_comes_through_a_host_that_has_not_seen_its_manifest() {
+    let (upstream, layer) = (Registry::start().unwrap(), noise(2, 100_000));
+    upstream.put_image("app", "1", &layer, &json!({})).unwrap();
+    let served = Served::start(Settings { upstreams: vec![upstream.address()], ..Settings::default() }).await;
+    let path = |blob: &[u8]| format!("/v2/app/blobs/{}?ns={}", Digest::of(blob), upstream.address());
+    assert_eq!(served.get(&path(&layer)).await.bytes().await.unwrap(), layer);
+    assert_eq!(served.get(&path(b"another")).await.status(), 404);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn names_of_other_registries_are_not_mixed() {
     let upstream = Registry::start().unwrap();
     upstream.put_image("app", "1", b"other", &json!({})).unwrap();
