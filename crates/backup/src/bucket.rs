@@ -252,7 +252,15 @@ impl Bucket {
         action.with_max_keys(1);
         let sign = || action.sign(SIGNED);
         let request = Request::new("list backups", Method::GET, &sign);
-        match tokio::time::timeout(CHECK_TIMEOUT, self.send_once(&request)).await {
+        // One hiccup must not fail a deploy, and a wrong address must still be told soon.
+        let twice = async {
+            match self.send_once(&request).await {
+                Err(error) if error.is_temporary() => tokio::time::sleep(self.first_backoff * 2).await,
+                result => return result,
+            }
+            self.send_once(&request).await
+        };
+        match tokio::time::timeout(CHECK_TIMEOUT, twice).await {
             Err(_elapsed) => Err(BucketError::Timeout { action: request.action }),
             // The key may be allowed to write only.
             Ok(Err(error)) if error.is_access_denied() => Ok(()),
