@@ -3,9 +3,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use stack_api::error::full_text;
+use stack_api::session::CopiesNews;
 use stack_engine::image::{ImageStore, UPLOAD_PIN};
 use stack_model::{Digest, ManifestSummary};
 use tokio_util::sync::CancellationToken;
@@ -16,6 +17,9 @@ use crate::watch::Session;
 pub const COPY: &str = "copy/";
 /// After a failure the host tries again in this time.
 const RETRY: Duration = Duration::from_secs(2);
+
+/// The check of all copies takes at most one part in this many of the time, so that a push does not pay for all earlier ones.
+const CHECK_SHARE: u32 = 100;
 
 /// The pin of a copy.
 #[must_use]
@@ -43,26 +47,27 @@ async fn present(images: &ImageStore) -> Result<BTreeSet<Digest>, String> {
     tokio::task::spawn_blocking(look).await.map_err(|error| error.to_string())?
 }
 
-/// Makes the copies match what the leader says, as far as other hosts have their content.
-async fn match_copies(images: &ImageStore, wanted: &BTreeMap<Digest, ManifestSummary>) -> Result<(), String> {
+/// Removes all copies but `kept` and `wanted`, and completes the latter as far as other hosts have their content.
+async fn match_copies(
+    images: &ImageStore,
+    kept: &BTreeSet<Digest>,
+    wanted: &BTreeMap<Digest, ManifestSummary>,
+) -> Result<(), String> {
     let failed = |error: &(dyn std::error::Error + 'static)| full_text(error);
-    let names: BTreeSet<String> = wanted.keys().map(pin_name).collect();
     let pins = images.pins().map_err(|error| failed(&error))?;
-    let outdated: Vec<String> =
-        pins.keys().filter(|name| name.starts_with(COPY) && !names.contains(*name)).cloned().collect();
+    let is_wanted = |manifest: &Digest| kept.contains(manifest) || wanted.contains_key(manifest);
+    let is_outdated = |name: &&String| {
+        name.strip_prefix(COPY).is_some_and(|manifest| !manifest.parse().is_ok_and(|manifest| is_wanted(&manifest)))
+    };
+    let outdated: Vec<String> = pins.keys().filter(is_outdated).cloned().collect();
     if !outdated.is_empty() {
         images.unpin(&outdated).map_err(|error| failed(&error))?;
         images.collect().await.map_err(|error| failed(&error))?;
     }
-    let mut uploads = Vec::new();
     for (manifest, summary) in wanted {
         let blobs = content(manifest, summary);
         if pins.get(&pin_name(manifest)).is_none_or(|pin| pin.blobs != blobs) {
             images.pin(&pin_name(manifest), blobs.clone()).map_err(|error| failed(&error))?;
-        }
-        // The copy has taken over from the push, so the removal of the image frees its space.
-        if pins.contains_key(&format!("{UPLOAD_PIN}{manifest}")) {
-            uploads.extend(blobs.iter().map(|blob| format!("{UPLOAD_PIN}{blob}")));
         }
         for blob in blobs.iter().filter(|blob| images.blob_bytes(blob).is_none()) {
             let bytes = summary.blobs.get(blob).copied().unwrap_or(summary.bytes);
@@ -72,52 +77,79 @@ async fn match_copies(images: &ImageStore, wanted: &BTreeMap<Digest, ManifestSum
             }
         }
     }
+    // The copy has taken over from the push, so the removal of the image frees its space.
+    let pushed = pins.keys().filter_map(|name| name.strip_prefix(UPLOAD_PIN)?.parse::<Digest>().ok());
+    let blobs = |manifest: Digest| match wanted.get(&manifest) {
+        Some(summary) => Some(content(&manifest, summary)),
+        None => pins.get(&pin_name(&manifest)).filter(|_| kept.contains(&manifest)).map(|pin| pin.blobs.clone()),
+    };
+    let uploads: Vec<String> = pushed.filter_map(blobs).flatten().map(|blob| format!("{UPLOAD_PIN}{blob}")).collect();
     images.unpin(&uploads).map_err(|error| failed(&error))
 }
 
-/// The copies whose content is whole, after an attempt to complete them. `is_new`: the leader has changed the list.
-async fn completed(
-    images: &ImageStore,
-    wanted: &BTreeMap<Digest, ManifestSummary>,
-    is_new: bool,
-) -> Result<BTreeSet<Digest>, String> {
-    let whole = present(images).await?;
-    if !is_new && wanted.keys().all(|manifest| whole.contains(manifest)) {
-        return Ok(whole);
+struct Keeper {
+    images: ImageStore,
+    /// The copies whose content is whole.
+    whole: BTreeSet<Digest>,
+    /// The generation that they match. With 0 the leader answers at once.
+    known: u64,
+    next_check: Instant,
+}
+
+impl Keeper {
+    async fn check(&mut self) -> Result<(), String> {
+        let start = Instant::now();
+        if start >= self.next_check {
+            let found = present(&self.images).await?;
+            if !self.whole.is_subset(&found) {
+                self.known = 0;
+            }
+            (self.whole, self.next_check) = (found, start + start.elapsed() * CHECK_SHARE);
+        }
+        Ok(())
     }
-    match_copies(images, wanted).await?;
-    present(images).await
+
+    /// False: a copy is not complete yet.
+    async fn follow(&mut self, CopiesNews { generation, copies, dropped }: CopiesNews) -> Result<bool, String> {
+        self.known = 0;
+        self.whole.retain(|manifest| dropped.as_ref().is_some_and(|dropped| !dropped.contains(manifest)));
+        match_copies(&self.images, &self.whole, &copies).await?;
+        let is_whole = |(manifest, summary): &(&Digest, &ManifestSummary)| {
+            content(manifest, summary).iter().all(|blob| self.images.blob_bytes(blob).is_some())
+        };
+        let completed: Vec<Digest> = copies.iter().filter(is_whole).map(|(manifest, _)| manifest.clone()).collect();
+        let has_all = completed.len() == copies.len();
+        self.whole.extend(completed);
+        self.known = if has_all { generation } else { 0 };
+        Ok(has_all)
+    }
+
+    /// False: the next attempt should wait.
+    async fn exchange(&mut self, session: &Session) -> Result<bool, String> {
+        self.check().await?;
+        match session.copies(self.known, self.whole.clone()).await {
+            Ok(Some(news)) => self.follow(news).await,
+            Ok(None) => Ok(true),
+            Err(error) => {
+                tracing::debug!(%error, "the leader does not say which images to keep");
+                Ok(false)
+            }
+        }
+    }
 }
 
 /// Keeps the copies of this host until told to stop.
 pub async fn keep(images: ImageStore, session: Arc<Session>, stop: CancellationToken) {
+    let mut keeper = Keeper { images, whole: BTreeSet::new(), known: 0, next_check: Instant::now() };
     let rounds = async {
-        let (mut known, mut wanted, mut is_new) = (None, BTreeMap::new(), false);
         loop {
-            let whole = match completed(&images, &wanted, is_new).await {
-                Ok(whole) => whole,
-                Err(error) => {
-                    tracing::warn!(error, "copies of images are not as they should be");
-                    tokio::time::sleep(RETRY).await;
-                    continue;
-                }
-            };
-            is_new = false;
-            // With a copy incomplete it asks for generation 0, and so is answered at once.
-            let has_all = wanted.keys().all(|manifest| whole.contains(manifest));
-            if !has_all {
-                tokio::time::sleep(RETRY).await;
+            let exchanged = keeper.exchange(&session).await;
+            if let Err(error) = &exchanged {
+                tracing::warn!(error, "copies of images are not as they should be");
+                keeper.next_check = Instant::now();
             }
-            match session.copies(if has_all { known.unwrap_or(0) } else { 0 }, whole).await {
-                Ok(Some(news)) => {
-                    is_new = known != Some(news.generation);
-                    (known, wanted) = (Some(news.generation), news.copies);
-                }
-                Ok(None) => {}
-                Err(error) => {
-                    tracing::debug!(%error, "the leader does not say which images to keep");
-                    tokio::time::sleep(RETRY).await;
-                }
+            if exchanged != Ok(true) {
+                tokio::time::sleep(RETRY).await;
             }
         }
     };

@@ -281,8 +281,11 @@ pub struct CopiesResponse {
 pub struct CopiesNews {
     /// Of the state that this was read from.
     pub generation: u64,
-    /// All of them.
+    /// All of them; with `dropped` only those that the node has not reported.
     pub copies: BTreeMap<Digest, ManifestSummary>,
+    /// Those of the reported ones that it shall not keep. Nodes of earlier releases do not get this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dropped: Option<BTreeSet<Digest>>,
 }
 
 /// `POST /v1/node/registry`: a question of the registry that a node offers.

@@ -8,7 +8,7 @@ use axum::Json;
 use axum::extract::State;
 use stack_api::ErrorCode;
 use stack_api::session::{CopiesNews, CopiesRequest, CopiesResponse, ImagesAnswer, ImagesQuestion, ImagesRequest};
-use stack_model::node::KEEPS_IMAGES;
+use stack_model::node::{KEEPS_HISTORY_IMAGES, KEEPS_IMAGES};
 use stack_model::{Digest, NodeId, Phase, Readiness, Task};
 use stack_planner::{Command, images};
 
@@ -107,7 +107,7 @@ pub(super) async fn copies(
     let node = request.node;
     let state = context.store.state();
     if state.controllers_know(KEEPS_IMAGES) && images::is_report_news(&state, node, &request.present) {
-        let command = Command::ReportCopies { node, present: request.present };
+        let command = Command::ReportCopies { node, present: request.present.clone() };
         context.store.propose(&command).await?;
     }
     let mut states = context.store.watch();
@@ -124,7 +124,11 @@ pub(super) async fn copies(
     if !state.nodes.contains_key(&node) {
         return Err(Failure::new(ErrorCode::Forbidden, format!("node {node} was removed from the cluster")));
     }
-    let copies = images::copies_of(&state, node);
+    let mut copies = images::copies_of(&state, node);
+    let takes_differences =
+        state.nodes.get(&node).is_some_and(|node| node.description.protocol >= KEEPS_HISTORY_IMAGES);
+    let dropped = takes_differences
+        .then(|| request.present.into_iter().filter(|manifest| copies.remove(manifest).is_none()).collect());
     let copies = copies.into_iter().map(|(digest, summary)| (digest, (*summary).clone())).collect();
-    Ok(Json(CopiesResponse { news: Some(CopiesNews { generation: state.images.generation, copies }) }))
+    Ok(Json(CopiesResponse { news: Some(CopiesNews { generation: state.images.generation, copies, dropped }) }))
 }
