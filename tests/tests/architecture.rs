@@ -19,6 +19,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("stack-api", &["stack-model", "stack-faults"]),
     ("stack-controller", &["stack-model", "stack-planner", "stack-api", "stack-routing"]),
     ("stack-backup", &[]),
+    ("stack-blocksync", &[]),
     ("stack-shipping", &["stack-model"]),
     (
         "stack-agent",
@@ -27,6 +28,8 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "stack-shipping",
             "stack-api",
             "stack-backup",
+            "stack-blocksync",
+            "stack-faults",
             "stack-engine",
             "stack-build",
             "stack-dockerfile",

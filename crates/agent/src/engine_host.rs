@@ -100,11 +100,12 @@ impl EngineHost {
         wake: Arc<Notify>,
         stop: CancellationToken,
     ) -> impl Future<Output = ()> + Send + use<> {
-        let mut events = self.engine.events().listen();
+        let (mut events, volumes) = (self.engine.events().listen(), self.engine.volumes().clone());
         async move {
             loop {
                 tokio::select! {
                     () = stop.cancelled() => return,
+                    () = volumes.standby_changed() => wake.notify_one(),
                     event = events.recv() => match event {
                         // What was missed does not matter: the loop looks at everything.
                         Ok(_) | Err(RecvError::Lagged(_)) => wake.notify_one(),

@@ -40,6 +40,7 @@ use crate::networks::Networks;
 use crate::one_off::{self, OneOff};
 use crate::pulling;
 use crate::sharing::{Asker, Sharing};
+use crate::standby::{receiver, sender};
 use crate::usage::Usage;
 use crate::volume_backups;
 
@@ -79,6 +80,8 @@ pub fn host_routes(
     relative: &RelativeVolumes,
 ) -> Vec<(Route, Router)> {
     let shared = (engine.clone(), loaded.sharing().clone());
+    let sending = sender::Sender::new(engine.clone());
+    let receiving = receiver::Receiver::new(engine.clone(), loaded.sharing().clone());
     let loading = (engine.clone(), loaded.clone());
     let saving = volume_backups::Saver::new(engine.clone(), patient.cluster_id.clone());
     let examined = (engine.clone(), networks.clone(), patient);
@@ -132,6 +135,15 @@ pub fn host_routes(
         mount_sharing(routes::HOST_VOLUME_OFFER, post(http_volume_data::offer)),
         mount_sharing(routes::HOST_VOLUME_FETCH, post(http_volume_data::fetch)),
         mount_sharing(routes::HOST_VOLUME_TRANSFER, get(http_volume_data::transfer)),
+        mount(routes::HOST_VOLUME_SET_ASIDE, post(receiver::set_aside)),
+        mount(routes::HOST_STANDBY_OFFER, post(sender::offer).with_state(sending.clone())),
+        mount(
+            routes::HOST_STANDBY_CHANGES,
+            post(sender::changes).with_state(sending).layer(DefaultBodyLimit::disable()),
+        ),
+        mount(routes::HOST_STANDBY_RECEIVE, post(receiver::receive).with_state(receiving.clone())),
+        mount(routes::HOST_STANDBY_PROMOTE, post(receiver::promote).with_state(receiving.clone())),
+        mount(routes::HOST_STANDBY_RELEASE, post(receiver::release).with_state(receiving)),
         mount(routes::HOST_TASK_LOGS, get(logs)),
         mount(routes::HOST_TASK_EXEC, post(http_tasks::exec).layer(DefaultBodyLimit::disable())),
         mount(routes::HOST_TASK_FORWARD, post(http_tasks::forward).layer(DefaultBodyLimit::disable())),

@@ -52,8 +52,10 @@ pub(crate) async fn backup(
     Path(name): Path<String>,
     Query(HostBackupQuery { live }): Query<HostBackupQuery>,
 ) -> Result<Response, Refusal> {
-    let consistency = if live { Consistency::Live } else { Consistency::Paused };
-    engine.archive_volume(&name, consistency, Form::Plain).await.map(tar).map_err(|error| refusal(&error))
+    if !live {
+        return crate::standby::staging::archive(&engine, &name, Form::Plain).await.map(tar);
+    }
+    engine.archive_volume(&name, Consistency::Live, Form::Plain).await.map(tar).map_err(|error| refusal(&error))
 }
 
 pub(crate) async fn restore(
@@ -100,7 +102,7 @@ pub(crate) async fn fetch(
 ) -> Result<Json<()>, Refusal> {
     let FetchVolumeRequest { from, address, generation, labels } = request;
     let path = routes::fill(routes::HOST_VOLUME_TRANSFER.path, &[&name]);
-    let opened = sharing.open_volume((from, address), format!("{path}?generation={generation}")).await;
+    let opened = sharing.open_volume((from, address), format!("{path}?generation={generation}"), None).await;
     let broken = |error: &dyn std::fmt::Display| {
         Refusal::new(ErrorCode::Upstream, format!("the data of volume `{name}` does not arrive: {error}"))
     };

@@ -35,7 +35,11 @@ impl InventoryCache {
                 let read = tokio::task::spawn_blocking(move || {
                     let named = volumes.list().into_iter().filter(|volume| !is_anonymous(volume));
                     let found = named.map(|volume| (volume.name.clone(), identity(&volume))).collect();
-                    Inventory { volumes: found, removed: volumes.removed() }
+                    Inventory {
+                        volumes: found,
+                        removed: volumes.removed(),
+                        standbys: crate::standby::store::list(&volumes),
+                    }
                 });
                 let Ok(inventory) = read.await else { return former.map(|(_, _, former)| former).unwrap_or_default() };
                 *self.0.lock().unwrap_or_else(PoisonError::into_inner) =

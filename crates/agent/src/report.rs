@@ -40,7 +40,7 @@ pub fn report(want: &Assignment, have: &Observed, circumstances: Circumstances<'
 /// The reason why a task does not start, and the remedies.
 pub(crate) fn missing_volume(name: &str) -> String {
     format!(
-        "volume `{name}` is missing on this host, or is not the one that had the data. Restore a backup (stack backup restore {name}), or give the data up (stack volume forget {name})"
+        "volume `{name}` is missing on this host, or is not the one that had the data. Promote its standby copy if it has one (stack volume promote {name}), restore a backup (stack backup restore {name}), or give the data up (stack volume forget {name})"
     )
 }
 

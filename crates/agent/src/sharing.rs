@@ -23,9 +23,12 @@ const OFFERED: Duration = Duration::from_secs(60);
 /// A leader that does not know these questions, or does not answer, is left alone for this time.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// Reads a path of another host.
-pub type OpenHost =
-    Arc<dyn Fn((NodeId, SocketAddr), String) -> BoxFuture<'static, io::Result<PeerStream>> + Send + Sync>;
+/// Reads a path of another host. With a body the request is a POST.
+pub type OpenHost = Arc<
+    dyn Fn((NodeId, SocketAddr), String, Option<PeerStream>) -> BoxFuture<'static, io::Result<PeerStream>>
+        + Send
+        + Sync,
+>;
 
 /// The node that sent a request to this host, by its certificate.
 #[derive(Debug, Clone, Copy)]
@@ -89,9 +92,14 @@ impl Sharing {
     }
 
     /// Reads a path with the data of a volume from another host.
-    pub(crate) async fn open_volume(&self, host: (NodeId, SocketAddr), path: String) -> io::Result<PeerStream> {
+    pub(crate) async fn open_volume(
+        &self,
+        host: (NodeId, SocketAddr),
+        path: String,
+        body: Option<PeerStream>,
+    ) -> io::Result<PeerStream> {
         match self.0.open_volumes.get() {
-            Some(open) => open(host, path).await,
+            Some(open) => open(host, path, body).await,
             None => Err(io::Error::other("this host reaches no other one")),
         }
     }
@@ -167,7 +175,7 @@ impl Sharing {
             return Err(io::Error::other("this host does not share images (`share_images`)"));
         };
         let path = routes::fill(routes::HOST_BLOB.path, &[wanted.blob.as_str()]);
-        open(host, format!("{path}?image={}&from={from}", routes::encode(wanted.image.as_str()))).await
+        open(host, format!("{path}?image={}&from={from}", routes::encode(wanted.image.as_str())), None).await
     }
 }
 

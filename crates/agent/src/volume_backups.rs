@@ -3,10 +3,8 @@
 //! The name of a backup ends with its series, which stands for one volume id in one cluster. Retention removes only backups of its own
 //! series, so an empty volume of the same name never pushes out those of a lost one.
 
-use std::collections::HashMap;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
@@ -17,7 +15,7 @@ use stack_api::backups::{BackupTargetRequest, StoredBackupView, VerifiedBackupVi
 use stack_api::volumes::SaveVolumeRequest;
 use stack_backup::{ARCHIVE, Address, BackupName, Bucket, ENCRYPTED, Lock, Place, PlaceError};
 use stack_engine::container::ContainerId;
-use stack_engine::{Consistency, Engine, Form};
+use stack_engine::{Engine, Form};
 use stack_model::lifecycle::Hook;
 use stack_model::schedule::stamp;
 use stack_model::spec::BackupSpec;
@@ -28,12 +26,11 @@ use tokio_util::io::StreamReader;
 use crate::hooks;
 use crate::http::{Refusal, reader};
 use crate::http_volume_data::refusal;
+use crate::locks::NamedLocks;
 
 const SERIES_DIGITS: usize = 12;
 /// For all `before` commands of a backup together, and again for all `after` commands.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
-const UNPAUSE_TIMEOUT: Duration = Duration::from_secs(60);
-const UNPAUSE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Writes the backups of this host.
 #[derive(Clone)]
@@ -41,7 +38,7 @@ pub(crate) struct Saver {
     engine: Engine,
     cluster_id: String,
     /// By volume. Two backups at once would mix their commands.
-    running: Arc<Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>>,
+    running: NamedLocks,
 }
 
 fn series(cluster_id: &str, volume_id: &str) -> String {
@@ -80,20 +77,12 @@ pub(crate) async fn save(
 
 impl Saver {
     pub(crate) fn new(engine: Engine, cluster_id: String) -> Self {
-        Self { engine, cluster_id, running: Arc::default() }
-    }
-
-    fn turn(&self, name: &str) -> Arc<tokio::sync::Mutex<()>> {
-        let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
-        running.retain(|_, turn| turn.strong_count() > 0);
-        let turn = running.get(name).and_then(Weak::upgrade).unwrap_or_default();
-        running.insert(name.to_owned(), Arc::downgrade(&turn));
-        turn
+        Self { engine, cluster_id, running: NamedLocks::default() }
     }
 
     async fn save(&self, name: &str, request: &SaveVolumeRequest) -> Result<(), Refusal> {
         let (place, lock) = (place(&request.spec, request.key.as_ref())?, lock(&request.spec)?);
-        let _turn = self.turn(name).lock_owned().await;
+        let _turn = self.running.lock(name).await;
         let prefix = format!("{}-", request.stem);
         let volume = self.engine.volumes().inspect(name).map_err(|error| refusal(&error.into()))?;
         if request.expected.as_ref().is_some_and(|expected| !crate::inventory::identity(&volume).satisfies(expected)) {
@@ -137,16 +126,11 @@ impl Saver {
         let failed = |reason: String| Refusal::new(ErrorCode::Conflict, format!("`{key}`: {reason}"));
         let container = request.task.and_then(|task| task.to_string().parse::<ContainerId>().ok());
         let container = container.ok_or_else(|| failed("no task runs that could run the commands".to_owned()))?;
-        // The end of an archive is read before its containers are unpaused. Another backup may have paused them, too.
-        let deadline = Instant::now() + UNPAUSE_TIMEOUT;
-        while self.engine.inspect(&container).is_some_and(|found| found.paused) && Instant::now() < deadline {
-            tokio::time::sleep(UNPAUSE_POLL_INTERVAL).await;
-        }
         hooks::run(&self.engine, &container, hooks, HOOK_TIMEOUT).await.map_err(failed)
     }
 
-    /// Writes the archive to its directory. For a bucket it returns a local file and its size, so that containers are not paused for
-    /// the time of an upload.
+    /// Writes the archive to its directory. For a bucket it returns a local file and its size, so that the upload knows its
+    /// length, and containers without a local copy are not paused for its time.
     async fn read(
         &self,
         name: &str,
@@ -154,8 +138,8 @@ impl Saver {
         file: &str,
         lock: Option<&Lock>,
     ) -> Result<Option<(tokio::fs::File, u64)>, Refusal> {
-        let archive = self.engine.archive_volume(name, Consistency::Paused, Form::Compressed).await;
-        let mut archive = archive.map_err(|error| refusal(&error))?.map_err(std::io::Error::other).boxed();
+        let archive = crate::standby::staging::archive(&self.engine, name, Form::Compressed).await?;
+        let mut archive = archive.map_err(std::io::Error::other).boxed();
         if let Some(lock) = lock {
             archive =
                 stack_backup::seal_stream(archive, lock).map_err(|error| Refusal::of(ErrorCode::Internal, &error))?;

@@ -15,6 +15,7 @@ pub mod recovery;
 pub mod routes;
 pub mod session;
 pub mod shipping;
+pub mod standby;
 pub mod task_log;
 pub mod tasks;
 pub mod views;

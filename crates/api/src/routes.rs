@@ -143,6 +143,7 @@ routes! { GENERAL:
     BACKUP_VOLUME = "GET" "/v1/volumes/{volume}/data" Operator None => None, "The data of a volume, as a tar archive";
     RESTORE_VOLUME = "PUT" "/v1/volumes/{volume}/data" Operator None => Some("RestoredVolumeView"), "Replace the data of a volume by a tar archive";
     MOVE_VOLUME = "POST" "/v1/volumes/{volume}/move" Operator Some("MoveVolumeRequest") => Some("Written"), "Move a volume to another host";
+    PROMOTE_VOLUME = "POST" "/v1/volumes/{volume}/promote" Operator Some("PromoteRequest") => Some("PromotedView"), "Continue with the standby copy of a volume whose host is lost";
     UNUSED_VOLUMES = "GET" "/v1/unused-volumes" Operator None => Some("UnusedVolumeView[]"), "The volumes on the hosts that no service and no container has";
     VOLUME_BACKUPS = "GET" "/v1/volumes/{volume}/backups" Operator None => Some("StoredBackupView[]"), "The backups of a volume in its directory or bucket";
     RUN_BACKUP = "POST" "/v1/volumes/{volume}/backups" Operator None => Some("LastBackupView"), "Back up a volume now";
@@ -203,6 +204,12 @@ routes! { GENERAL:
     HOST_VOLUME_OFFER = "POST" "/v1/host/volumes/{volume}/offer" Controller Some("OfferVolumeRequest") => None, "Permit another host to get the data of a volume";
     HOST_VOLUME_FETCH = "POST" "/v1/host/volumes/{volume}/fetch" Controller Some("FetchVolumeRequest") => None, "Get the data of a volume from another host";
     HOST_VOLUME_TRANSFER = "GET" "/v1/host/volumes/{volume}/transfer" Member None => None, "The data of a volume, for the host that it was offered to";
+    HOST_VOLUME_SET_ASIDE = "POST" "/v1/host/volumes/{volume}/set-aside" Controller Some("SetAsideRequest") => None, "Rename a volume that a promotion has superseded";
+    HOST_STANDBY_OFFER = "POST" "/v1/host/standbys/{copy}/offer" Controller Some("OfferRoundRequest") => Some("RoundOffer"), "Permit another host to get the changes of volumes";
+    HOST_STANDBY_RECEIVE = "POST" "/v1/host/standbys/{copy}/receive" Controller Some("ReceiveRoundRequest") => None, "Update a copy with the changes of another host";
+    HOST_STANDBY_CHANGES = "POST" "/v1/host/standbys/{copy}/changes" Member None => None, "The changes of volumes, for the host that they were offered to";
+    HOST_STANDBY_PROMOTE = "POST" "/v1/host/standbys/{copy}/promote" Controller Some("HostPromoteRequest") => None, "Make a standby copy volumes of this host";
+    HOST_STANDBY_RELEASE = "POST" "/v1/host/standbys/{copy}/release" Controller Some("ReleaseStandbyRequest") => None, "Remove a standby copy, or keep it as volumes with other names";
     HOST_BLOB = "GET" "/v1/host/blobs/{digest}" Member None => None, "A part of an image, for a host that runs it too";
     HOST_NETWORKS = "GET" "/v1/host/networks" Controller None => Some("HostNetworksView"), "Applied generations of the overlay networks";
     HOST_EXAMINE = "POST" "/v1/host/examine" Controller Some("ExamineRequest") => Some("HostExamination"), "Examine this host and the ways to others";

@@ -628,6 +628,9 @@ pub struct VolumeView {
     /// The last backup by its schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<crate::volumes::LastBackupView>,
+    /// Its standby copy, if it has one or shall have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<crate::standby::StandbyView>,
 }
 
 /// One network between hosts.

@@ -213,7 +213,7 @@ pub struct VolumeMoveView {
     /// Begin of the move.
     #[schema(value_type = u64)]
     pub since: Timestamp,
-    /// `stops its tasks`, `copies its data`.
+    /// `pre-copies its data`, `stops its tasks`, `copies its data`.
     pub step: String,
 }
 
@@ -347,6 +347,9 @@ pub struct VolumeDetail {
     /// The last backup by its schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<LastBackupView>,
+    /// Its standby copy, if it has one or shall have.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<crate::standby::StandbyView>,
 }
 
 /// A volume without a service and without a container.

@@ -10,7 +10,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use prometheus_client::registry::Registry;
 use stack_model::{Readiness, Timestamp};
-use stack_planner::{State, backups};
+use stack_planner::{State, backups, standby};
 
 use crate::store::Store;
 
@@ -22,6 +22,13 @@ struct ReadinessLabel {
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct VolumeLabel {
     volume: String,
+}
+
+impl VolumeLabel {
+    fn of(volume: &str) -> Self {
+        // The encoder does not escape labels, and the API takes any name.
+        Self { volume: volume.replace(['"', '\\', '\n'], "_") }
+    }
 }
 
 /// The counters of one controller.
@@ -37,6 +44,8 @@ pub struct Metrics {
     nodes: Family<ReadinessLabel, Gauge<u64, AtomicU64>>,
     backup_success: Family<VolumeLabel, Gauge<u64, AtomicU64>>,
     backup_problem: Family<VolumeLabel, Gauge<u64, AtomicU64>>,
+    standby_taken: Family<VolumeLabel, Gauge<u64, AtomicU64>>,
+    standby_problem: Family<VolumeLabel, Gauge<u64, AtomicU64>>,
     /// How long the planner took, in seconds.
     pub(crate) plan_seconds: Histogram,
     /// Changes that plans committed.
@@ -60,6 +69,8 @@ impl Default for Metrics {
             nodes: Family::default(),
             backup_success: Family::default(),
             backup_problem: Family::default(),
+            standby_taken: Family::default(),
+            standby_problem: Family::default(),
             plan_seconds: Histogram::new(exponential_buckets(0.000_05, 2.0, 16)),
             changes: Counter::default(),
             reports: Counter::default(),
@@ -82,6 +93,10 @@ impl Default for Metrics {
         registry.register("backup_last_success_timestamp_seconds", help, metrics.backup_success.clone());
         let help = "1 if the last backup of a volume failed, or the next one is overdue or impossible";
         registry.register("backup_problem", help, metrics.backup_problem.clone());
+        let help = "The standby copy of a volume has every write before this time; 0 without a copy";
+        registry.register("standby_last_success_timestamp_seconds", help, metrics.standby_taken.clone());
+        let help = "1 if the standby copy of a volume cannot be updated, or is overdue";
+        registry.register("standby_problem", help, metrics.standby_problem.clone());
         registry.register("plan_changes", "Changes that plans committed", metrics.changes.clone());
         registry.register("reports", "Reports taken from nodes", metrics.reports.clone());
         registry.register("heartbeats", "Heartbeats taken from nodes", metrics.heartbeats.clone());
@@ -115,9 +130,20 @@ impl Metrics {
         set("down", down);
         set("unknown", unknown);
         self.set_backups(&state, store.time());
+        self.set_standbys(&state, store.time());
         let mut text = String::new();
         encode(&mut text, &self.registry)?;
         Ok(text)
+    }
+
+    fn set_standbys(&self, state: &State, now: Timestamp) {
+        self.standby_taken.clear();
+        self.standby_problem.clear();
+        for (volume, problem) in standby::status(state, now) {
+            let (label, newest) = (VolumeLabel::of(&volume), standby::newest(state, &volume));
+            self.standby_taken.get_or_create(&label).set(newest.map_or(0, |found| found.taken_at.0 / 1000));
+            self.standby_problem.get_or_create(&label).set(u64::from(problem.is_some()));
+        }
     }
 
     fn set_backups(&self, state: &State, now: Timestamp) {
@@ -131,8 +157,7 @@ impl Metrics {
         for (volume, success, has_problem) in
             scheduled.chain(backups::impossible(state).map(|(name, _)| (name, None, true)))
         {
-            // The encoder does not escape labels, and the API takes any name.
-            let label = VolumeLabel { volume: volume.replace(['"', '\\', '\n'], "_") };
+            let label = VolumeLabel::of(&volume);
             self.backup_success.get_or_create(&label).set(success.map_or(0, |time| time.0 / 1000));
             self.backup_problem.get_or_create(&label).set(u64::from(has_problem));
         }

@@ -39,7 +39,7 @@ use index::Index;
 pub use networking::ConnectError;
 pub use paths::ContainerPaths;
 use telling::subject_of;
-pub use volume_data::{Consistency, Form};
+pub use volume_data::{Consistency, Form, PausedVolumes};
 
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -768,7 +768,7 @@ impl Engine {
         let ContainerState::Running { pid, .. } = slot.current() else {
             return Err(ExecError::NotRunning { id: id.clone() });
         };
-        slot.is_awake()?;
+        self.check_awake(&slot).await?;
         crate::container::run_command(&self.inner.launcher, &slot.record(), pid, command).await
     }
 

@@ -22,5 +22,5 @@ pub use stack_network::{dns, encryption, overlay};
 pub use confinement::{apparmor, cdi, cgroup, seccomp, selinux};
 pub use engine::{
     ConnectError, Consistency, ContainerChange, ContainerPaths, ContainersConfig, Difference, Engine, EngineConfig,
-    Form, ImageFiles, ImageFilesError, RemoveOptions,
+    Form, ImageFiles, ImageFilesError, PausedVolumes, RemoveOptions,
 };

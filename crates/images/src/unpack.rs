@@ -692,7 +692,8 @@ pub(super) fn is_kept(name: &[u8]) -> bool {
 
 /// The same for volumes. They are no layers, so overlayfs may have attributes there, as under a container engine in a container. Labels
 /// of security modules belong to the host; `security.NTACL` has the permissions of Samba.
-pub(super) fn is_kept_in_volume(name: &[u8]) -> bool {
+#[must_use]
+pub fn is_kept_in_volume(name: &[u8]) -> bool {
     is_kept(name) || name.starts_with(b"trusted.") || name.starts_with(b"user.") || name == b"security.NTACL"
 }
 

@@ -108,6 +108,14 @@ pub enum EventKind {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<String>,
     },
+    /// A scheduled backup of the cluster has ended.
+    ClusterBackup {
+        /// The name of the controller.
+        node: String,
+        /// The reason, if it failed.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        problem: Option<String>,
+    },
     /// A network between hosts.
     Network {
         /// Its full name.
@@ -187,7 +195,11 @@ impl EventKind {
                 Some(&service.stack)
             }
             Self::Backup { stack, .. } => stack.as_ref(),
-            Self::Node { .. } | Self::Secret { .. } | Self::Config { .. } | Self::Network { .. } => None,
+            Self::Node { .. }
+            | Self::Secret { .. }
+            | Self::Config { .. }
+            | Self::Network { .. }
+            | Self::ClusterBackup { .. } => None,
         }
     }
 }
@@ -260,6 +272,12 @@ impl fmt::Display for EventKind {
             Self::Backup { volume, problem: None, .. } => write!(formatter, "backup of volume {volume} completed"),
             Self::Backup { volume, problem: Some(problem), .. } => {
                 write!(formatter, "backup of volume {volume} failed: {problem}")
+            }
+            Self::ClusterBackup { node, problem: None } => {
+                write!(formatter, "backup of the cluster on {node} completed")
+            }
+            Self::ClusterBackup { node, problem: Some(problem) } => {
+                write!(formatter, "backup of the cluster on {node} failed: {problem}")
             }
             Self::Secret { name, action } => write!(formatter, "secret {name} {action}"),
             Self::Config { name, action } => write!(formatter, "config {name} {action}"),

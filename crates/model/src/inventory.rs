@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::time::Timestamp;
+
 /// Tells a volume from others of the same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeIdentity {
@@ -31,6 +33,19 @@ pub struct Inventory {
     /// Missing because a user removed them through the Docker API.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed: BTreeSet<String>,
+    /// By the name of their first volume.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub standbys: BTreeMap<String, StandbyCopy>,
+}
+
+/// A copy of volumes of another host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StandbyCopy {
+    /// By name, as they were at its last round.
+    pub volumes: BTreeMap<String, VolumeIdentity>,
+    /// It is crash-consistent, and has every write before this time of the leader. `None`: it is incomplete.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub taken_at: Option<Timestamp>,
 }
 
 /// The conditions for the start of a task that is the only writer of its volumes.

@@ -100,6 +100,8 @@ pub const REPORTS_VOLUMES: u32 = 9;
 pub const READS_BACKUPS: u32 = 9;
 /// The first one whose controllers keep the images of a stack's history, and remove no more images than they are told to.
 pub const KEEPS_HISTORY_IMAGES: u32 = 9;
+/// The first one whose nodes copy volumes by changed blocks, for moves and standby copies.
+pub const COPIES_BLOCKS: u32 = 9;
 /// The [`NodeDescription::protocol`] of this release.
 pub const PROTOCOL: u32 = 9;
 

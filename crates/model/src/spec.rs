@@ -370,6 +370,19 @@ pub struct VolumeSpec {
     /// Backups by a schedule. Tasks do not need to know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
+    /// A copy on another host. Tasks do not need to know.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby: Option<StandbySpec>,
+}
+
+/// A crash-consistent copy of a volume on another host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct StandbySpec {
+    /// The time between the starts of two rounds.
+    pub every: Milliseconds,
+    /// A round fails rather than pause the containers for longer.
+    pub max_pause: Milliseconds,
 }
 
 /// Backups of a volume by a schedule.
@@ -440,7 +453,9 @@ impl VolumeSpec {
     /// The earliest [`crate::NodeDescription::protocol`] that knows its fields.
     #[must_use]
     pub const fn protocol(&self) -> u32 {
-        if let Some(backup) = &self.backup
+        if self.standby.is_some() {
+            crate::node::COPIES_BLOCKS
+        } else if let Some(backup) = &self.backup
             && (backup.has_hooks() || backup.service.is_some() || !backup.recipients.is_empty())
         {
             crate::node::READS_BACKUPS

@@ -197,6 +197,11 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
             node.networks_applied = node.networks_applied.max(revision);
             Ok(if is_news { changed(state) } else { unchanged(state) })
         }
+        Command::NoteClusterBackup { node, last } => {
+            state.nodes.get(&node).ok_or(Rejected::UnknownNode { node })?;
+            let is_news = state.cluster_backups.insert(node, last.clone()) != Some(last);
+            Ok(if is_news { changed(state) } else { unchanged(state) })
+        }
         Command::DeclareGuests { node, said, guests } => {
             let is_news = guests::declare(state, node, said, &guests)?;
             Ok(if is_news { changed(state) } else { unchanged(state) })
@@ -218,9 +223,14 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
         }
         Command::ChangeVolume { name, change } => {
             let is_restored = matches!(change, VolumeChange::Settle { .. });
+            let is_promoted = matches!(change, VolumeChange::Promote { .. });
             let is_news = moves::change(state, &name, change)?;
             if is_restored {
                 lose_tasks_with(state, &name);
+            } else if is_promoted {
+                crate::standby::of_promotion(state, state.revision)
+                    .iter()
+                    .for_each(|name| lose_tasks_with(state, name));
             }
             Ok(if is_news { changed(state) } else { unchanged(state) })
         }

@@ -183,6 +183,13 @@ pub enum Command {
         /// As of which revision.
         revision: u64,
     },
+    /// A controller has written a scheduled backup of the cluster, or could not.
+    NoteClusterBackup {
+        /// The controller.
+        node: NodeId,
+        /// The result.
+        last: crate::moves::LastBackup,
+    },
     /// Which containers of a host that belong to no stack are on networks between hosts: all of them.
     DeclareGuests {
         /// Whose they are.
@@ -341,6 +348,7 @@ impl Command {
             Self::RemoveNode { .. } => "remove_node",
             Self::Report { .. } => "report",
             Self::AcknowledgeNetworks { .. } => "acknowledge_networks",
+            Self::NoteClusterBackup { .. } => "note_cluster_backup",
             Self::DeclareGuests { .. } => "declare_guests",
             Self::PutNetwork { .. } => "put_network",
             Self::RemoveNetwork { .. } => "remove_network",

@@ -44,6 +44,12 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
             DiffItem::Update { .. } | DiffItem::Remove(..) => {}
         }
     }
+    for item in before.cluster_backups.diff(&after.cluster_backups) {
+        if let DiffItem::Add(node, last) | DiffItem::Update { new: (node, last), .. } = item {
+            let node = crate::moves::node_name(after, *node);
+            kinds.push(EventKind::ClusterBackup { node, problem: last.problem.clone() });
+        }
+    }
     for item in before.volumes.diff(&after.volumes) {
         if let DiffItem::Update { old: (_, old), new: (volume, new) } = item
             && let Some(last) = new.backup.as_ref().filter(|_| old.backup != new.backup)

@@ -16,8 +16,8 @@ use crate::rejected::Rejected;
 use crate::state::State;
 use crate::trust::TrustRule;
 
-pub(crate) use copies::set_keepers;
 pub use copies::{RESTART, copies_of, needed_only_on, own, place, possible_copies, unfinished};
+pub(crate) use copies::{forget_holders, set_keepers};
 
 /// All images of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]

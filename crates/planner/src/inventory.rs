@@ -9,6 +9,7 @@ use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 use stack_model::inventory::{Inventory, VolumeClaim, VolumeIdentity};
 use stack_model::node::REPORTS_VOLUMES;
+use stack_model::spec::VolumeSpec;
 use stack_model::{NodeId, Report, ServiceKey, Slot, Task, TaskId};
 
 use crate::state::{Service, State};
@@ -42,7 +43,8 @@ pub(crate) fn copies<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item 
 }
 
 /// The copy that the record of a volume expects on a node.
-fn expected(state: &State, name: &str, node: NodeId) -> VolumeIdentity {
+#[must_use]
+pub fn expected(state: &State, name: &str, node: NodeId) -> VolumeIdentity {
     state.volumes.get(name).and_then(|home| home.identities.get(&node)).cloned().unwrap_or_default()
 }
 
@@ -78,6 +80,22 @@ pub fn adopt(state: &mut State, name: &str) {
     if let (Some(node), 1) = (holders.first(), holders.len()) {
         settle(state, name, *node);
     }
+}
+
+/// The state with a record for each volume of a replicated service that only a host knows of, as after a restore.
+#[must_use]
+pub fn with_unrecorded(state: &State) -> State {
+    let mut adopted = state.clone();
+    for service in state.services.values().filter(|service| service.spec.mode.slots().is_some()) {
+        let reported = state.inventories.values().flat_map(|copies| of_service(copies, service));
+        for (name, _) in reported.filter(|(name, _)| !has_record(state, name)) {
+            let is_local = volumes::spec(state, name).is_some_and(volumes::is_local);
+            if is_local && !volumes::is_unwritten(&state.volumes, &service.task_spec, name) {
+                adopt(&mut adopted, name);
+            }
+        }
+    }
+    adopted
 }
 
 fn settle(state: &mut State, name: &str, node: NodeId) {
@@ -121,7 +139,8 @@ pub(crate) fn is_news(state: &State, report: &Report) -> bool {
     let Some(known) = state.inventories.get(&report.node) else { return true };
     let is_recorded = |name: &String| state.volumes.get(name).is_some_and(|home| home.nodes().contains(&report.node));
     let reported = inventory.volumes.iter().map(|(name, identity)| (name, normalized(state, identity)));
-    !reported.eq(known.iter().map(|(name, copy)| (name, copy.identity.clone())))
+    state.standbys.get(&report.node).map_or(!inventory.standbys.is_empty(), |known| *known != inventory.standbys)
+        || !reported.eq(known.iter().map(|(name, copy)| (name, copy.identity.clone())))
         || inventory.removed.iter().any(|name| !inventory.volumes.contains_key(name) && is_recorded(name))
 }
 
@@ -159,6 +178,11 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
         copies.insert(name.clone(), VolumeCopy { identity, outdated: was_outdated || is_left_by_move });
     }
     state.inventories.insert(node, copies);
+    if inventory.standbys.is_empty() {
+        state.standbys.remove(&node);
+    } else {
+        state.standbys.insert(node, inventory.standbys.clone());
+    }
 }
 
 /// The first inventory of a node after a restore. A record follows a newer copy. Returns the names of those that did.
@@ -173,7 +197,13 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
     let copies = state.inventories.get(&node).into_iter().flatten();
     let newest: Vec<String> = copies.filter(is_newest).map(|(name, _)| name.clone()).collect();
     for name in &newest {
+        let former = state.volumes.get(name).map(|home| home.last).filter(|former| is_reporting(state, *former));
         settle(state, name, node);
+        // A promotion has left data there.
+        let until = expected(state, name, node).generation.saturating_sub(1);
+        if let Some(home) = state.volumes.get_mut(name) {
+            home.superseded.extend(former.map(|former| (former, until)));
+        }
     }
     newest
 }
@@ -220,6 +250,12 @@ pub(crate) fn confirm(state: &mut State, id: TaskId, inventory: Option<&Inventor
     let Some(mut claim) = task.claim else { return };
     claim.confirmed = true;
     for name in volumes::local_volumes(&task.spec, task.slot) {
+        // Otherwise a service that last ran on a removed node would not follow the present data.
+        if let Some(home) = state.volumes.get_mut(name.as_ref()) {
+            for former in home.nodes().into_iter().filter(|node| !state.nodes.contains_key(node)) {
+                home.leave(former);
+            }
+        }
         let found = inventory.and_then(|inventory| inventory.volumes.get(name.as_ref()));
         let found = found.map(|identity| normalized(state, identity));
         let is_exclusive = state
@@ -245,7 +281,15 @@ pub(crate) fn of_service<'a, T>(
     service: &'a Service,
 ) -> impl Iterator<Item = (&'a String, &'a T)> {
     let volumes = service.task_spec.volumes.values().filter(|volume| !service.removing && !volume.start_empty);
-    volumes.filter_map(|volume| Some((volume, volume.name_prefix()?))).flat_map(|(volume, prefix)| {
+    volumes.flat_map(|volume| of_volume(by_name, volume))
+}
+
+/// The same for one volume of a task's specification.
+pub(crate) fn of_volume<'a, T>(
+    by_name: &'a OrdMap<String, T>,
+    volume: &'a VolumeSpec,
+) -> impl Iterator<Item = (&'a String, &'a T)> {
+    volume.name_prefix().into_iter().flat_map(move |prefix| {
         let candidates = by_name.range(prefix.to_owned()..).map_while(move |(name, entry)| {
             let rest = name.strip_prefix(prefix)?;
             Some((name, entry, if volume.per_replica { rest.parse::<u32>().is_ok() } else { rest.is_empty() }))

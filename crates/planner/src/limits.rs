@@ -77,6 +77,7 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
         | Command::RemoveNode { .. }
         | Command::Report { .. }
         | Command::AcknowledgeNetworks { .. }
+        | Command::NoteClusterBackup { .. }
         | Command::DeclareGuests { .. }
         | Command::PutNetwork { .. }
         | Command::RemoveNetwork { .. }

@@ -1,6 +1,6 @@
 //! Pure. Moves of volumes between nodes.
 //!
-//! A move is part of the state. While it lasts, no task runs with the volume. The leader makes the steps of [`steps`] and proposes
+//! A move is part of the state. After its pre-copy, no task runs with the volume. The leader makes the steps of [`steps`] and proposes
 //! their results. Until the copy is complete, the data of the source counts. Afterwards the copy counts, and the source has an
 //! outdated one, which is removed last. So a move continues under another leader, and after the loss of any host.
 //!
@@ -16,9 +16,10 @@ use stack_model::{Availability, NodeId, Readiness, ServiceKey, Slot, TaskId, Tim
 use crate::rejected::Rejected;
 use crate::rollout::{Needs, wanted_slots};
 use crate::schedule::{self, Board, Wanted};
+use crate::standby::Promotion;
 use crate::state::{Service, State};
 use crate::volumes::{self, VolumeHome};
-use crate::{inventory, jobs};
+use crate::{inventory, jobs, standby};
 
 /// A move that is not complete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,13 +28,35 @@ pub struct VolumeMove {
     pub from: NodeId,
     /// The node that gets it.
     pub to: NodeId,
-    /// The revision of the command that began it. The copy has it, too.
+    /// The revision of the command from which on no task starts with the volume. The copy has it, too.
     pub generation: u64,
-    /// The time of that command.
+    /// The time of its begin.
     pub since: Timestamp,
     /// The copy is complete, and waits for the other volumes of the task.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
+    /// How the data is sent.
+    #[serde(default, skip_serializing_if = "Transfer::is_archive")]
+    pub transfer: Transfer,
+}
+
+/// How a move sends its data.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Transfer {
+    /// One archive for each volume, after the tasks have ended. Hosts of earlier releases know nothing else.
+    #[default]
+    Archive,
+    /// All volumes together, while the tasks run.
+    PreCopy,
+    /// The changes since the pre-copy, after the tasks have ended.
+    Remainder,
+}
+
+impl Transfer {
+    const fn is_archive(&self) -> bool {
+        matches!(self, Self::Archive)
+    }
 }
 
 /// The last move that was given up.
@@ -87,6 +110,38 @@ pub enum VolumeChange {
         /// The node that gets the data.
         to: NodeId,
     },
+    /// The same as `Move`, with [`Transfer::PreCopy`].
+    MoveWithPreCopy {
+        /// The node that gets the data.
+        to: NodeId,
+    },
+    /// The pre-copy of a move is complete.
+    PreCopied {
+        /// The move.
+        generation: u64,
+    },
+    /// The standby copy of a node takes the place of lost data.
+    Promote {
+        /// The node.
+        node: NodeId,
+    },
+    /// That node has made its copy the volumes.
+    Promoted {
+        /// The promotion.
+        generation: u64,
+    },
+    /// A node has set superseded data aside.
+    SetAside {
+        /// The node.
+        node: NodeId,
+        /// The newest generation that was superseded there.
+        generation: u64,
+    },
+    /// The result of work on the standby copy has changed.
+    Standby {
+        /// The reason of a failure, for people.
+        problem: Option<String>,
+    },
     /// The copy of a move is complete.
     Arrive {
         /// The move.
@@ -129,6 +184,20 @@ pub enum VolumeStep {
         /// The newest generation that is outdated there.
         generation: u64,
     },
+    /// Make a standby copy the volumes.
+    Promote {
+        /// Its node.
+        node: NodeId,
+        /// The copy.
+        promotion: Promotion,
+    },
+    /// Give superseded data another name.
+    SetAside {
+        /// The node.
+        node: NodeId,
+        /// The newest generation that is superseded there.
+        generation: u64,
+    },
 }
 
 /// The next steps for all volumes. Different volumes do not wait for each other.
@@ -136,11 +205,10 @@ pub enum VolumeStep {
 pub fn steps(state: &State) -> Vec<(String, VolumeStep)> {
     let is_ready = |id: NodeId| state.is_up(id);
     let mut steps = Vec::new();
-    for (name, home) in state.volumes.iter().filter(|(_, home)| home.moving.is_some() || !home.outdated.is_empty()) {
+    for (name, home) in &state.volumes {
+        steps.extend(promotion_steps(state, name, home).into_iter().map(|step| (name.clone(), step)));
         // First: a new copy does not meet an old one.
         let mut cleans = home.outdated.iter().filter(|(node, _)| is_ready(**node)).peekable();
-        let target = home.moving.as_ref().map(|moving| moving.to);
-        let is_clean = target.is_none_or(|target| !home.outdated.contains_key(&target));
         if cleans.peek().is_some() {
             let clean =
                 |(node, generation): (&NodeId, &u64)| VolumeStep::Clean { node: *node, generation: *generation };
@@ -150,11 +218,40 @@ pub fn steps(state: &State) -> Vec<(String, VolumeStep)> {
         if !is_ready(moving.to) {
             let reason = format!("{} is down", node_name(state, moving.to));
             steps.push((name.clone(), VolumeStep::Abandon { generation: moving.generation, reason }));
-        } else if !moving.copied && is_clean && is_ready(moving.from) && volumes::tasks(state, name).next().is_none() {
+        } else if !moving.copied && is_ready(moving.from) && can_copy(state, name, moving) {
             steps.push((name.clone(), VolumeStep::Copy(moving.clone())));
         }
     }
     steps
+}
+
+fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
+    let is_free = |name: &str| {
+        state.volumes.get(name).is_some_and(|home| !home.outdated.contains_key(&moving.to))
+            && (moving.transfer == Transfer::PreCopy || volumes::tasks(state, name).next().is_none())
+    };
+    if moving.transfer == Transfer::Archive {
+        return is_free(name);
+    }
+    // One step sends all volumes. For the others it only confirms that.
+    let together = of_generation(state, moving.generation);
+    together.iter().find(|name| !is_copied(state, name)).is_some_and(|first| first == name)
+        && together.iter().all(|name| is_free(name))
+}
+
+fn promotion_steps(state: &State, name: &str, home: &VolumeHome) -> Vec<VolumeStep> {
+    match &home.promotion {
+        Some(promotion) => {
+            let is_first =
+                standby::of_promotion(state, promotion.generation).first().is_some_and(|first| first == name);
+            let step = VolumeStep::Promote { node: home.last, promotion: promotion.clone() };
+            Vec::from_iter((is_first && state.is_up(home.last)).then_some(step))
+        }
+        None => {
+            let returned = home.superseded.iter().filter(|(node, _)| state.is_up(**node));
+            returned.map(|(node, generation)| VolumeStep::SetAside { node: *node, generation: *generation }).collect()
+        }
+    }
 }
 
 pub(crate) fn node_name(state: &State, node: NodeId) -> String {
@@ -166,7 +263,7 @@ pub(crate) fn moving<'a>(state: &'a State, service: &'a Service, slot: Slot) -> 
     let mut names = service.task_spec.volumes.values().filter_map(|volume| volume.name_for(slot));
     names.find_map(|name| {
         let moving = state.volumes.get(name.as_ref())?.moving.as_ref()?;
-        Some((name, moving))
+        (moving.transfer != Transfer::PreCopy).then_some((name, moving))
     })
 }
 
@@ -225,18 +322,50 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             }
             Ok(was_there)
         }
-        VolumeChange::Move { to } => {
+        VolumeChange::Move { to } | VolumeChange::MoveWithPreCopy { to } => {
+            let transfer = if change == (VolumeChange::Move { to }) { Transfer::Archive } else { Transfer::PreCopy };
             let mut adopted = state.clone();
             inventory::adopt(&mut adopted, name);
-            let is_news = begin(&mut adopted, name, to)?;
+            let is_news = begin(&mut adopted, name, to, transfer)?;
             *state = adopted;
             Ok(is_news)
+        }
+        VolumeChange::PreCopied { generation } => {
+            let (revision, mut is_news) = (state.revision, false);
+            for name in of_generation(state, generation) {
+                let moving = state.volumes.get_mut(&name).and_then(|home| home.moving.as_mut());
+                if let Some(moving) = moving.filter(|moving| moving.transfer == Transfer::PreCopy) {
+                    // A task that started meanwhile has raised the generation of the source.
+                    (moving.transfer, moving.generation, is_news) = (Transfer::Remainder, revision, true);
+                }
+            }
+            Ok(is_news)
+        }
+        VolumeChange::Promote { node } => standby::promote(state, name, node).map(|()| true),
+        VolumeChange::Promoted { generation } => {
+            let promoted = standby::of_promotion(state, generation);
+            for name in &promoted {
+                if let Some(home) = state.volumes.get_mut(name) {
+                    (home.promotion, home.standby_problem) = (None, None);
+                }
+            }
+            Ok(!promoted.is_empty())
+        }
+        VolumeChange::SetAside { node, generation } => {
+            let home = state.volumes.get_mut(name).filter(|home| home.superseded.get(&node) == Some(&generation));
+            Ok(home.and_then(|home| home.superseded.remove(&node)).is_some())
+        }
+        VolumeChange::Standby { problem } => {
+            let home = state.volumes.get_mut(name).filter(|home| home.standby_problem != problem);
+            Ok(home.map(|home| home.standby_problem = problem).is_some())
         }
         VolumeChange::Arrive { generation } => {
             // Nothing writes to the source any more.
             let is_used = volumes::tasks(state, name).next().is_some();
             let moving = state.volumes.get_mut(name).and_then(|home| home.moving.as_mut());
-            let fits = |moving: &&mut VolumeMove| moving.generation == generation && !moving.copied && !is_used;
+            let fits = |moving: &&mut VolumeMove| {
+                moving.generation == generation && moving.transfer != Transfer::PreCopy && !moving.copied && !is_used
+            };
             let Some(moving) = moving.filter(fits) else { return Ok(false) };
             moving.copied = true;
             complete(state, generation);
@@ -273,18 +402,20 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
 }
 
 /// The volumes that one command moves.
-fn of_generation(state: &State, generation: u64) -> Vec<String> {
+#[must_use]
+pub fn of_generation(state: &State, generation: u64) -> BTreeSet<String> {
     let is_meant = |home: &VolumeHome| home.moving.as_ref().is_some_and(|moving| moving.generation == generation);
     state.volumes.iter().filter(|(_, home)| is_meant(home)).map(|(name, _)| name.clone()).collect()
+}
+
+fn is_copied(state: &State, name: &str) -> bool {
+    state.volumes.get(name).and_then(|home| home.moving.as_ref()).is_some_and(|moving| moving.copied)
 }
 
 /// The copies count once all of them are complete.
 fn complete(state: &mut State, generation: u64) {
     let together = of_generation(state, generation);
-    let is_copied = |name: &String| {
-        state.volumes.get(name).and_then(|home| home.moving.as_ref()).is_some_and(|moving| moving.copied)
-    };
-    if !together.iter().all(is_copied) {
+    if !together.iter().all(|name| is_copied(state, name)) {
         return;
     }
     for name in together {
@@ -319,7 +450,7 @@ fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected
     }
 }
 
-fn begin(state: &mut State, name: &str, to: NodeId) -> Result<bool, Rejected> {
+fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Result<bool, Rejected> {
     let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     let Some(home) = state.volumes.get(name) else {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
@@ -372,7 +503,7 @@ fn begin(state: &mut State, name: &str, to: NodeId) -> Result<bool, Rejected> {
             }
         }
     }
-    let moving = VolumeMove { from, to, generation: state.revision, since: state.time, copied: false };
+    let moving = VolumeMove { from, to, generation: state.revision, since: state.time, copied: false, transfer };
     for name in together {
         if let Some(home) = state.volumes.get_mut(&name) {
             home.failed = None;
@@ -411,7 +542,7 @@ pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
 /// When one does not.
 pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejected> {
     // Its reasons are more precise.
-    begin(&mut state.clone(), name, to)?;
+    begin(&mut state.clone(), name, to, Transfer::Archive)?;
     let (board, together) = (Board::new(state), together(state, name));
     for (key, service, slot) in together.iter().flat_map(|name| volumes::services(state, name)) {
         let instead_of = state.tasks_in(key, slot).find(|task| task.is_active() && task.node != to);
@@ -466,6 +597,7 @@ pub fn together(state: &State, name: &str) -> BTreeSet<String> {
 pub(crate) fn forget_node(state: &mut State, node: NodeId) {
     let concerned = |home: &VolumeHome| {
         home.outdated.contains_key(&node)
+            || home.superseded.contains_key(&node)
             || home.moving.as_ref().is_some_and(|moving| moving.from == node || moving.to == node)
     };
     let names: Vec<String> =
@@ -478,5 +610,6 @@ pub(crate) fn forget_node(state: &mut State, node: NodeId) {
             home.failed = Some(FailedMove { to: moving.to, generation: moving.generation, reason });
         }
         home.outdated.remove(&node);
+        home.superseded.remove(&node);
     }
 }

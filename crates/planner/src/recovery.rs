@@ -54,15 +54,16 @@ pub fn go_on_without_controllers(state: &mut State, now: Timestamp, survivor: Op
         });
         networks::adoption::skip_ahead(state);
         cancel_moves(state);
+        crate::images::forget_holders(state);
     }
 }
 
-/// Whether a move has ended, and how, only the disks know.
+/// Whether a move or promotion has ended, and how, only the disks know.
 fn cancel_moves(state: &mut State) {
-    let moving = state.volumes.iter().filter(|(_, home)| home.moving.is_some());
+    let moving = state.volumes.iter().filter(|(_, home)| home.moving.is_some() || home.promotion.is_some());
     for name in moving.map(|(name, _)| name.clone()).collect::<Vec<_>>() {
         if let Some(home) = state.volumes.get_mut(&name) {
-            home.moving = None;
+            (home.moving, home.promotion) = (None, None);
         }
     }
 }

@@ -141,6 +141,14 @@ pub enum Rejected {
         /// The reason, for people.
         reason: String,
     },
+    /// A standby copy cannot take the place of its volume.
+    #[error("volume `{volume}` cannot be promoted: {reason}")]
+    NoPromotion {
+        /// Its full name.
+        volume: String,
+        /// The reason, for people.
+        reason: String,
+    },
     /// A mount names a volume that the stack does not declare.
     #[error("service `{service}`: volume `{volume}` is not declared by the stack")]
     UnknownVolume {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use imbl::{OrdMap, OrdSet};
 use serde::{Deserialize, Serialize};
+use stack_model::inventory::StandbyCopy;
 use stack_model::spec::{ServiceSpec, StackSpec};
 use stack_model::{
     Content, ContentId, Draining, FileKind, Milliseconds, Node, NodeId, Origin, Readiness, RegistryCredential,
@@ -18,6 +19,7 @@ use crate::guests::Said;
 use crate::history::Version;
 use crate::images::Images;
 use crate::inventory::VolumeCopy;
+use crate::moves::LastBackup;
 use crate::networks::Network;
 use crate::reconciliation::Reconciliation;
 use crate::volumes::VolumeHome;
@@ -63,6 +65,10 @@ pub struct State {
     pub volumes: OrdMap<String, VolumeHome>,
     /// The volumes that each node has reported, by name.
     pub inventories: OrdMap<NodeId, OrdMap<String, VolumeCopy>>,
+    /// The standby copies that each node has reported, by name. A node without any has no entry.
+    pub standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
+    /// The last scheduled backup of the cluster on each controller.
+    pub cluster_backups: OrdMap<NodeId, LastBackup>,
     /// After a restore or recovery, until all hosts have reported.
     pub reconciliation: Option<Reconciliation>,
     /// The images that the cluster keeps itself.
@@ -403,6 +409,10 @@ struct StoredState {
     volumes: OrdMap<String, VolumeHome>,
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     inventories: OrdMap<NodeId, OrdMap<String, VolumeCopy>>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    cluster_backups: OrdMap<NodeId, LastBackup>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     reconciliation: Option<Reconciliation>,
     #[serde(default, skip_serializing_if = "Images::is_untouched")]
@@ -442,6 +452,8 @@ impl From<StoredState> for State {
             said: stored.said,
             volumes: stored.volumes,
             inventories: stored.inventories,
+            cluster_backups: stored.cluster_backups,
+            standbys: stored.standbys,
             reconciliation: stored.reconciliation,
             images: stored.images,
             last_vni: stored.last_vni,
@@ -482,6 +494,8 @@ impl From<State> for StoredState {
             said: state.said,
             volumes: state.volumes,
             inventories: state.inventories,
+            cluster_backups: state.cluster_backups,
+            standbys: state.standbys,
             reconciliation: state.reconciliation,
             images: state.images,
             last_vni: state.last_vni,

@@ -52,8 +52,8 @@ fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatu
         for task in state.tasks_in(key, *slot) {
             let current = is_current(service, task);
             if task.is_active() {
-                // What a lost node last said is no longer so.
-                let serves = task.status.ready && !is_down(task.node);
+                // What a lost node last said is no longer so, nor is what a backup says.
+                let serves = task.status.ready && state.is_up(task.node);
                 ready |= serves;
                 updated |= serves && current && !is_job;
                 leftovers |= !current;

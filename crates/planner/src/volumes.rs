@@ -14,6 +14,7 @@ use stack_model::{NodeId, Phase, Readiness, ServiceKey, Slot, Task, TaskSpec};
 
 use crate::moves::{self, FailedMove, LastBackup, VolumeMove};
 use crate::rejected::Rejected;
+use crate::standby::{self, Promotion};
 use crate::state::{Service, State};
 use crate::{inventory, schedule};
 
@@ -43,6 +44,15 @@ pub struct VolumeHome {
     /// The last backup by its schedule.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<LastBackup>,
+    /// A standby copy on `last` counts, and is no volume yet.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub promotion: Option<Promotion>,
+    /// Nodes that had the data before a promotion and shall set it aside, and the newest generation that is meant.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    pub superseded: OrdMap<NodeId, u64>,
+    /// Why its standby copy is not updated or promoted, for people.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub standby_problem: Option<String>,
 }
 
 impl VolumeHome {
@@ -56,12 +66,17 @@ impl VolumeHome {
             failed: None,
             outdated: OrdMap::new(),
             backup: None,
+            promotion: None,
+            superseded: OrdMap::new(),
+            standby_problem: None,
         }
     }
 
     /// All data is on one node from now on.
     pub(crate) fn settle(&mut self, node: NodeId) {
         self.last = node;
+        self.promotion = None;
+        self.superseded.remove(&node);
         self.replicas = self.replicas.keys().map(|replica| (*replica, node)).collect();
         self.services = self.services.keys().map(|service| (service.clone(), node)).collect();
     }
@@ -109,7 +124,7 @@ impl VolumeHome {
 }
 
 /// Whether the volume's data is on one node's disk: not on shared storage, and not in memory.
-fn is_local(volume: &VolumeSpec) -> bool {
+pub(crate) fn is_local(volume: &VolumeSpec) -> bool {
     const ELSEWHERE: [&str; 9] = ["nfs", "cifs", "smb", "ceph", "glusterfs", "9p", "fuse", "tmpfs", "ramfs"];
     let kind = volume.driver_options.get("type").map(|kind| kind.to_ascii_lowercase());
     let is_elsewhere = kind.is_some_and(|kind| ELSEWHERE.iter().any(|known| kind.starts_with(known)));
@@ -368,6 +383,10 @@ pub(crate) fn apart(state: &State, key: &ServiceKey, service: &Service, slot: Sl
     let (node, volume) = needed.next()?;
     let (other, elsewhere) = needed.find(|(other, _)| *other != node)?;
     let (first, second) = (moves::node_name(state, node), moves::node_name(state, other));
+    if let Some((down, lost)) = [(node, &volume), (other, &elsewhere)].into_iter().find(|(node, _)| !state.is_up(*node))
+    {
+        return Some(waits(state, down, lost, "is down"));
+    }
     Some(format!(
         "volume `{volume}` is on {first}, and volume `{elsewhere}` on {second}. To bring them together: stack volume move {elsewhere} --to {first}"
     ))
@@ -399,7 +418,10 @@ pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
 #[must_use]
 pub fn is_only_on(state: &State, name: &str, node: NodeId) -> bool {
     let Some(home) = state.volumes.get(name).filter(|home| home.nodes().contains(&node)) else { return false };
-    let is_last_node = home.nodes().into_iter().filter(|other| state.nodes.contains_key(other)).eq([node]);
+    let has_it = |other: &NodeId| {
+        state.nodes.contains_key(other) && (*other == node || !inventory::is_missing(state, name, *other))
+    };
+    let is_last_node = home.nodes().into_iter().filter(has_it).eq([node]);
     let has_single_task_here = |(key, service, _): (&ServiceKey, &Service, Slot)| {
         matches!(service.spec.mode.slots(), Some(0 | 1)) && home.services.get(key) == Some(&node)
     };
@@ -429,11 +451,14 @@ pub(crate) fn waits(state: &State, node: NodeId, volume: &str, trouble: &str) ->
     let Some(found) = state.nodes.get(&node) else { return format!("volume `{volume}` is on {node}, which left") };
     let since = i64::try_from(found.readiness_since.0).ok();
     let since = since.and_then(|since| jiff::Timestamp::from_millisecond(since).ok());
+    let promote = standby::newest(state, volume).filter(|found| state.is_up(found.node));
+    let promote =
+        promote.map(|_| format!(" use its standby copy (stack volume promote {volume}),")).unwrap_or_default();
     let (trouble, remedies) = match (found.readiness, since) {
         (Readiness::Down, Some(since)) => (
             format!("is down since {}", since.strftime("%Y-%m-%d %H:%M UTC")),
             format!(
-                "Start the host, restore a backup on another one (stack volume restore {volume} FILE --node NODE), or give the data up (stack volume forget {volume})"
+                "Start the host,{promote} restore a backup on another one (stack volume restore {volume} FILE --node NODE), or give the data up (stack volume forget {volume})"
             ),
         ),
         _ => (trouble.to_owned(), format!("To move it: stack volume move {volume} --to NODE")),

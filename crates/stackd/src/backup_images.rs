@@ -67,6 +67,11 @@ impl ClusterImages {
         let backup = document(self.controller.store()).await.map_err(io::Error::other)?;
         let state = Arc::new(state_of(&backup).map_err(io::Error::other)?);
         let mut blobs: BTreeMap<Digest, (Digest, u64)> = BTreeMap::new();
+        if state.reconciliation.is_some() && images::own(&state).any(|(.., stored)| stored.holders.is_empty()) {
+            let reason =
+                "the cluster was restored, and no host has reported some of its images yet: see `stack doctor`";
+            return Err(io::Error::other(reason));
+        }
         // An image that is lost already must not prevent all further backups. `stack doctor` names it.
         for (_, digest, stored) in images::own(&state).filter(|(.., stored)| !stored.holders.is_empty()) {
             let sizes = stored.summary.blobs.iter().chain([(digest, &stored.summary.bytes)]);

@@ -2,13 +2,19 @@
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use futures::StreamExt as _;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
 use stack_backup::{Address, Bucket, ENCRYPTED, Lock, Place, PlaceError};
 use stack_controller::recovery::document;
 use stack_model::Timestamp;
+use stack_model::node::READS_BACKUPS;
 use stack_model::schedule::{Schedule, stamp};
+use stack_planner::Command;
+use stack_planner::moves::LastBackup;
 use tokio_util::io::StreamReader;
 
 use crate::daemon::{Daemon, chain};
@@ -18,6 +24,25 @@ const KEEP: usize = 7;
 const PAUSE: Duration = Duration::from_secs(60);
 /// A controller that is not there yet is looked for again after this time.
 const START: Duration = Duration::from_secs(2);
+
+/// The scheduled backups of this host.
+#[derive(Debug, Default)]
+pub struct BackupMetrics {
+    last_success: Gauge<u64, AtomicU64>,
+    problem: Gauge<u64, AtomicU64>,
+}
+
+impl BackupMetrics {
+    pub fn register(&self, registry: &mut Registry) {
+        let help = "The scheduled time of the last complete backup of the cluster; 0 without one";
+        registry.register("stack_cluster_backup_last_success_timestamp_seconds", help, self.last_success.clone());
+        registry.register(
+            "stack_cluster_backup_problem",
+            "1 if the last backup of the cluster failed",
+            self.problem.clone(),
+        );
+    }
+}
 
 /// The settings, as written.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -117,6 +142,9 @@ impl Daemon {
                     return;
                 };
                 self.backup_failure.send_replace(written.clone().err());
+                if written != Ok(false) {
+                    self.stop.run_until_cancelled(self.note_backup(due, written.clone().err())).await;
+                }
                 match written {
                     Ok(true) => last = Some(due),
                     Ok(false) => longest = START,
@@ -128,6 +156,23 @@ impl Daemon {
                 () = self.stop.cancelled() => return,
                 () = tokio::time::sleep(next.min(longest)) => {}
             }
+        }
+    }
+
+    /// Makes the result known to metrics and events.
+    async fn note_backup(&self, due: Timestamp, problem: Option<String>) {
+        self.backup_metrics.problem.set(u64::from(problem.is_some()));
+        if problem.is_none() {
+            self.backup_metrics.last_success.set(due.0 / 1000);
+        }
+        let Some(controller) = self.controller().await else { return };
+        let (store, last) = (controller.store(), LastBackup { due, problem, succeeded: None });
+        let (state, node) = (store.state(), store.node());
+        if state.controllers_know(READS_BACKUPS)
+            && state.cluster_backups.get(&node) != Some(&last)
+            && let Err(error) = store.propose(&Command::NoteClusterBackup { node, last }).await
+        {
+            tracing::debug!(%error, "the result of a backup is not recorded");
         }
     }
 

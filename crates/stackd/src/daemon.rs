@@ -96,6 +96,8 @@ pub struct Daemon {
     pub drain: Drain,
     /// Why the last scheduled backup of the cluster failed.
     pub backup_failure: watch::Sender<Option<String>>,
+    /// The same, and the last success, for Prometheus.
+    pub backup_metrics: crate::backups::BackupMetrics,
     /// Who this host was in its cluster when the daemon started.
     known: Mutex<Option<Arc<NodeIdentity>>>,
     /// Where it listens for other hosts as a member.
@@ -180,6 +182,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         local: Switch::default(),
         drain: Drain::default(),
         backup_failure: watch::Sender::new(None),
+        backup_metrics: Default::default(),
         known: Mutex::new(None),
         listen_address,
         standing: watch::Sender::new(Standing::Starting),
@@ -412,6 +415,9 @@ impl Daemon {
         let credentials = Arc::new(Credentials::new(identity.clone())?);
         let mut registry = Registry::default();
         self.engine.register_metrics(&mut registry);
+        if self.configuration.backups.is_some() {
+            self.backup_metrics.register(&mut registry);
+        }
         let agent_metrics = AgentMetrics::default();
         agent_metrics.register(&mut registry);
         let usage = Usage::new(&self.engine);

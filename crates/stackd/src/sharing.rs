@@ -15,10 +15,14 @@ pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenH
         return Ok(None);
     }
     let mesh = Mesh::new(credentials)?;
-    let open: OpenHost = Arc::new(move |host, path| {
+    let open: OpenHost = Arc::new(move |host, path, body| {
         let mesh = mesh.clone();
         async move {
-            let answer = mesh.stream(host, http::Method::GET, &path, http::HeaderMap::new(), "".into()).await;
+            let (method, body) = match body {
+                Some(body) => (http::Method::POST, reqwest::Body::wrap_stream(body)),
+                None => (http::Method::GET, "".into()),
+            };
+            let answer = mesh.stream(host, method, &path, http::HeaderMap::new(), body).await;
             let answer = answer.map_err(io::Error::other)?;
             if !answer.status().is_success() {
                 let status = answer.status();

@@ -164,7 +164,7 @@ codes! {
     /// `start-first` where two tasks never fit.
     NeverStartsFirst = "E0910", Warning, "The new task of an update should start before the old one ends, and no host ever takes both: they would share a port of the host or a volume with one writer, or break `max_replicas_per_node`.\n\nThe update still runs. The image of the new task is fetched first, then the old task is stopped and the new one started.";
     /// A schedule that never runs.
-    NoBackups = "E0911", Warning, "A schedule (`x-stack-backup`) backs up a volume on the disk of a host, which a replicated service of the same stack mounts. This volume is of another kind, and no backup is written.";
+    NoBackups = "E0911", Warning, "A schedule (`x-stack-backup`) backs up a volume on the disk of a host, which a replicated service of the same stack mounts. This volume is of another kind, and no backup is written. A volume that no service mounts gets no standby copy either.";
 }
 
 impl Code {

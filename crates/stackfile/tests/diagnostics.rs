@@ -318,6 +318,14 @@ secrets: {s: {external: true}, t: {environment: S}}
         "services: {a: {image: 'a:1', volumes: ['v:/v', 'w:/w'], deploy: {mode: global}}}\nvolumes:\n  v: {x-stack-backup: &b {schedule: '@daily', to: /b}}\n  w: {x-stack-backup: *b, driver_opts: {type: nfs, device: ':/w'}}\n  x: {x-stack-backup: *b}\n",
     ),
     (
+        "standby_intervals",
+        "services: {a: {image: 'a:1', volumes: ['v:/v']}}\nvolumes:\n  v: {x-stack-standby: {every: 500ms, max_pause: 0s}}\n",
+    ),
+    (
+        "standby_copies_that_cannot_be_made",
+        "services: {a: {image: 'a:1', volumes: ['v:/v'], deploy: {replicas: 2}}}\nvolumes:\n  v: {x-stack-standby: &s {every: 1m}}\n  x: {x-stack-standby: *s}\n",
+    ),
+    (
         "backup_endpoint_without_scheme",
         "services: {a: {image: 'a:1', volumes: ['v:/v']}}\nvolumes:\n  v: {x-stack-backup: {schedule: '@daily', to: 's3://b', endpoint: s3.example, credentials: k}}\nsecrets: {k: {external: true}}\n",
     ),

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use stack_agent::{Host, HostNetworks, Observed, ObservedContainer, ObservedState, Step, StepFailure};
-use stack_model::inventory::{Inventory, VolumeIdentity};
+use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::PublishMode;
 use stack_model::{AssignedTask, Health, Milliseconds, ServiceKey, TaskId, Timestamp};
 
@@ -64,12 +64,30 @@ struct Container {
 }
 
 /// A named volume.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FakeVolume {
     /// As it is reported.
     pub identity: VolumeIdentity,
     /// Its data: the number of rows.
     pub rows: u64,
+}
+
+/// A complete standby copy.
+#[derive(Debug, Clone, Default)]
+pub struct FakeStandby {
+    /// By name.
+    pub volumes: BTreeMap<String, FakeVolume>,
+    /// The time of its last round.
+    pub taken_at: Timestamp,
+}
+
+impl FakeStandby {
+    /// As it is reported.
+    #[must_use]
+    pub fn reported(&self) -> StandbyCopy {
+        let volumes = self.volumes.iter().map(|(name, volume)| (name.clone(), volume.identity.clone()));
+        StandbyCopy { volumes: volumes.collect(), taken_at: Some(self.taken_at) }
+    }
 }
 
 /// A host in memory.
@@ -82,6 +100,8 @@ pub struct FakeHost {
     pub volumes: BTreeMap<String, FakeVolume>,
     /// See [`Inventory::removed`].
     pub removed: BTreeSet<String>,
+    /// By name.
+    pub standbys: BTreeMap<String, FakeStandby>,
     /// The trouble.
     pub trouble: Trouble,
 }
@@ -127,7 +147,8 @@ impl FakeHost {
 
     fn inventory(&self) -> Inventory {
         let volumes = self.volumes.iter().map(|(name, volume)| (name.clone(), volume.identity.clone()));
-        Inventory { volumes: volumes.collect(), removed: self.removed.clone() }
+        let standbys = self.standbys.iter().map(|(name, copy)| (name.clone(), copy.reported())).collect();
+        Inventory { volumes: volumes.collect(), removed: self.removed.clone(), standbys }
     }
 
     /// Whether any container has a volume, also one that has ended.

@@ -12,9 +12,11 @@ mod agents;
 mod controllers;
 mod data;
 mod faults;
+mod images;
 mod invariants;
 mod networks;
 mod operator;
+mod standby;
 mod workload;
 mod world;
 

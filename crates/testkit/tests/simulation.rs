@@ -62,7 +62,8 @@ fn a_rollout_never_takes_more_than_its_policy_allows() {
 #[test]
 fn no_command_of_an_operator_loses_a_row() {
     let play = |seed: u64| run_operator(Settings { seed, faults: seed % 2 == 1, traced: false });
-    let restores: u64 =
-        seeds(100).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")).restores).sum();
-    assert!(restores >= seeds(50).end || from_environment("SIMULATION_SEED").is_some(), "only {restores} restores");
+    let summaries = seeds(100).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
+    let (restores, promotions) = summaries.fold((0, 0), |sum, run| (sum.0 + run.restores, sum.1 + run.promotions));
+    let is_varied = restores >= seeds(50).end && promotions >= seeds(5).end;
+    assert!(is_varied || from_environment("SIMULATION_SEED").is_some(), "{restores} restores, {promotions} promotions");
 }

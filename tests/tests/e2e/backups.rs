@@ -186,12 +186,19 @@ fn doctor_reports_a_failed_backup_of_the_cluster() {
         let is_reported = !output.status.success() && text(&output).contains("the last backup of the cluster failed");
         if is_reported { Ok(()) } else { Err(text(&output)) }
     });
+    cluster.wait("an event", || {
+        let events = cluster.stack_ok(&["events"]);
+        if events.contains("backup of the cluster on node1 failed") { Ok(()) } else { Err(events) }
+    });
+    let mut curl = std::process::Command::new("curl");
+    curl.args(["-sS", "http://stackd/metrics", "--unix-socket"]).arg(cluster.host("node1").stackd_socket);
+    assert!(text(&curl.output().unwrap()).contains("stack_cluster_backup_problem 1"));
     cluster.down();
 }
 
 /// A key pair for this test alone.
-const RECIPIENT: &str = "age1y7gyatha8uect5ndkhzmuk6hyty2l84m2p4xwwdn8lmcqg2ljgmsxmx6dw";
-const IDENTITY: &str = "AGE-SECRET-KEY-19QKXFJUU4CWW5096WM3CGQLCA8CLRRWRH2YMZ5DCEYD4LQPLY9GSPF6WKR";
+pub const RECIPIENT: &str = "age1y7gyatha8uect5ndkhzmuk6hyty2l84m2p4xwwdn8lmcqg2ljgmsxmx6dw";
+pub const IDENTITY: &str = "AGE-SECRET-KEY-19QKXFJUU4CWW5096WM3CGQLCA8CLRRWRH2YMZ5DCEYD4LQPLY9GSPF6WKR";
 
 #[test]
 fn a_destroyed_host_returns_with_its_rows_and_images_from_encrypted_backups() {

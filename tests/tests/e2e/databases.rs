@@ -2,11 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 
-use stack_testkit::namespaced::NamespacedCluster;
+use stack_testkit::namespaced::{NamespacedCluster, get, text};
 
+use crate::backups::{IDENTITY, RECIPIENT};
 use crate::cluster;
+use crate::commands::on_ok;
+use crate::inventory::rebuild;
+use crate::standby::{now, wait_for_standby};
 
 /// A root file system with PostgreSQL, nginx, Python and the wheels of the guestbook, as an archive.
 pub fn debian() -> PathBuf {
@@ -129,5 +133,170 @@ services:
     assert_ne!(home(&cluster), first);
     cluster.stack_ok(&["node", "activate", &first]);
     check(&cluster, "at the end");
+    cluster.down();
+}
+
+fn sql(cluster: &NamespacedCluster, query: &str) -> String {
+    cluster.wait("an answer of PostgreSQL", || {
+        let output = cluster.stack(&["exec", "shop/db", "/pg/psql", "-h", "/tmp", "-Atc", query]);
+        if output.status.success() {
+            Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        } else {
+            Err(text(&output))
+        }
+    })
+}
+
+/// The database without the writer, with more services and another definition of its volume.
+fn database_with(rest: &str) -> String {
+    let whole = file("pg:1", "1");
+    format!("{}{rest}", whole.split_once("  writer:").expect("the second service").0)
+}
+
+#[test]
+fn a_database_under_load_continues_from_its_standby_copy() {
+    let archive = debian();
+    let cluster = cluster(3, 1, &[]);
+    cluster.stack_ok(&["node", "label", "node1", "writer=yes"]);
+    cluster.stack_ok(&["image", "import", archive.to_str().expect("UTF-8"), "pg:1"]);
+    let rest = r#"  load:
+    image: pg:1
+    init: true
+    environment: {PGHOST: db, PGUSER: postgres, PGCONNECT_TIMEOUT: "2"}
+    command: [sh, -c, "until /pg/pgbench -i -s 2; do sleep 0.3; done; /pg/pgbench -n -c 4 -T 1000000; exec sleep 1000000"]
+    deploy: {placement: {constraints: ["node.labels.writer == yes"]}}
+volumes: {rows: {x-stack-standby: {every: 1s}}}
+"#;
+    cluster.stack_ok(&["deploy", "--timeout", "5m", &cluster.file("shop.yml", &database_with(rest))]);
+    let transactions = || sql(&cluster, "select count(*) from pgbench_history").parse::<u64>().expect("a number");
+    // Several rounds meet checkpoints and writes.
+    let mut committed = 0;
+    for _ in 0..4 {
+        committed =
+            cluster.wait("transactions", || Some(transactions()).filter(|count| *count > committed + 200).ok_or("few"));
+        sql(&cluster, "checkpoint");
+        wait_for_standby(&cluster, "shop_rows", now());
+    }
+    committed = transactions();
+    let standby = wait_for_standby(&cluster, "shop_rows", now());
+
+    cluster.dev(&["kill", &home(&cluster)]);
+    cluster.stack_ok(&["stop", "shop/load"]);
+    crate::standby::promote(&cluster, "shop_rows");
+    assert_eq!(home(&cluster), standby);
+    assert!(transactions() >= committed, "{committed} transactions were committed before the last round");
+    let sums = "select count(distinct sum) from (select sum(abalance) from pgbench_accounts union all \
+                select sum(tbalance) from pgbench_tellers union all select sum(delta) from pgbench_history) as sums";
+    assert_eq!(sql(&cluster, sums), "1", "each transaction is there as a whole or not at all");
+    let amcheck = ["/pg/pg_amcheck", "-h", "/tmp", "--install-missing", "--heapallindexed", "--parent-check"];
+    cluster.stack_ok(&[&["exec", "shop/db"], &amcheck[..]].concat());
+    cluster.down();
+}
+
+struct Bucket(Child);
+
+impl Drop for Bucket {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// SeaweedFS on port 8333 of the test's own network namespace.
+fn serve_bucket(cluster: &NamespacedCluster) -> Bucket {
+    let identities = r#"{"identities": [{"name": "backup", "actions": ["Admin", "Read", "Write", "List"],
+        "credentials": [{"accessKey": "key", "secretKey": "secret"}]}]}"#;
+    let directory = cluster.scratch().join("bucket");
+    std::fs::create_dir(&directory).expect("a directory");
+    let mut command = Command::new(stack_testenv::tool("bin/weed"));
+    command.args([
+        "server",
+        "-ip=127.0.0.1",
+        "-master.volumeSizeLimitMB=512",
+        "-volume.max=16",
+        "-s3",
+        "-s3.port=8333",
+    ]);
+    command.arg(format!("-s3.ip.bind={}", gateway(cluster))).arg(format!("-dir={}", directory.display()));
+    command.arg(format!("-s3.config={}", cluster.file("s3.json", identities)));
+    Bucket(command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts"))
+}
+
+fn gateway(cluster: &NamespacedCluster) -> std::net::Ipv4Addr {
+    let [a, b, c, _] = cluster.host("node1").address.octets();
+    std::net::Ipv4Addr::new(a, b, c, 1)
+}
+
+/// The commands are those of "All hosts are lost" in docs/recovery.md.
+#[test]
+fn a_site_returns_from_a_bucket_after_the_loss_of_all_hosts() {
+    let archive = debian();
+    let _ = stack_testenv::tool("bin/weed");
+    let cluster = cluster(2, 1, &[]);
+    let _bucket = serve_bucket(&cluster);
+    let endpoint = format!("http://{}:8333", gateway(&cluster));
+    let (credentials, identity) = (cluster.file("bucket.txt", "key:secret\n"), cluster.file("key.txt", IDENTITY));
+    let recipients = cluster.file("recipients.txt", RECIPIENT);
+    cluster.wait("the bucket", || {
+        let create = ["-fsS", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", "key:secret", "-X", "PUT"];
+        let output = Command::new("curl").args(create).arg(format!("{endpoint}/backups")).output().expect("curl runs");
+        if output.status.success() { Ok(()) } else { Err(text(&output)) }
+    });
+    cluster.stack_ok(&["image", "import", archive.to_str().expect("UTF-8"), "pg:1"]);
+    std::fs::create_dir(cluster.scratch().join("web")).expect("a directory");
+    let _ = cluster.file("web/Dockerfile", "FROM pg:1\nCOPY site.py /\nCMD [\"python3\", \"/site.py\"]\n");
+    let site = r#"import http.server, subprocess
+class Site(http.server.BaseHTTPRequestHandler):
+    def do_GET(self):
+        rows = subprocess.check_output(["/pg/psql", "-h", "db", "-U", "postgres", "-Atc", "select count(*), sum(n) from rows"])
+        self.send_response(200); self.end_headers(); self.wfile.write(rows.strip())
+http.server.HTTPServer(("", 80), Site).serve_forever()
+"#;
+    let _ = cluster.file("web/site.py", site);
+    let rest = format!(
+        r#"  web: {{build: ./web, init: true, ports: ["8080:80"]}}
+volumes:
+  rows:
+    x-stack-backup: {{schedule: "0 0 1 1 *", to: "s3://backups/shop", endpoint: "{endpoint}", credentials: bucket, recipients: [{RECIPIENT}]}}
+secrets: {{bucket: {{file: ./bucket.txt}}}}
+"#
+    );
+    let stack_file = cluster.file("shop.yml", &database_with(&rest));
+    cluster.stack_ok(&["deploy", "--timeout", "5m", &stack_file]);
+    sql(&cluster, "create table rows as select generate_series(1, 100000) as n");
+    let wait_for_site = || {
+        cluster.wait("the site with its rows", || match get((cluster.host("node1").address, 8080), "/") {
+            Ok(page) if page == "100000|5000050000" => Ok(()),
+            other => Err(format!("{other:?}")),
+        });
+    };
+    wait_for_site();
+    cluster.stack_ok(&["backup", "run", "shop_rows"]);
+    // A controller makes up for the last midnight when it starts.
+    let settings = format!(
+        "backup_schedule = '@daily'\nbackup_recipients = {recipients:?}\nbackup_images = true\n\
+         backup_bucket = 's3://backups/shop'\nbackup_credentials = {credentials:?}\nbackup_endpoint = {endpoint:?}\n"
+    );
+    let configuration = cluster.host_directory("node1").join("stackd.toml");
+    let former = std::fs::read_to_string(&configuration).expect("the settings");
+    std::fs::write(&configuration, settings + &former).expect("written");
+    cluster.dev(&["restart", "node1", "--daemon"]);
+    cluster.wait("a backup of the cluster", || {
+        let list = ["-fsS", "--aws-sigv4", "aws:amz:us-east-1:s3", "-u", "key:secret"];
+        let found =
+            text(&Command::new("curl").args(list).arg(format!("{endpoint}/backups")).output().expect("curl runs"));
+        if found.contains("shop/cluster-") { Ok(()) } else { Err(found) }
+    });
+
+    std::fs::write(&configuration, former).expect("written");
+    std::fs::remove_dir_all(cluster.scratch().join("web")).expect("removed");
+    std::fs::remove_file(stack_file).expect("removed");
+    cluster.dev(&["kill", "node2"]);
+    rebuild(&cluster, "node1");
+    let from = ["--from", "s3://backups/shop", "--s3-credentials", &credentials, "--s3-endpoint", &endpoint];
+    on_ok(&cluster, "node1", &[&["cluster", "restore", "--identity-file", &identity], &from[..]].concat());
+    on_ok(&cluster, "node1", &["backup", "restore", "shop_rows", "--identity-file", &identity, "--node", "node1"]);
+    on_ok(&cluster, "node1", &["node", "rm", "--force", "node2"]);
+    wait_for_site();
     cluster.down();
 }

@@ -12,14 +12,25 @@ pub struct Filler(PathBuf);
 /// Moves a host's state to a disk of 64 MiB, with everything on it, and starts the host again. `stack dev down` takes the
 /// disk away with the rest.
 pub fn give_small_disk(cluster: &NamespacedCluster, host: &str) {
+    give_tmpfs(cluster, host, "64m");
+}
+
+/// The same with a size.
+pub fn give_tmpfs(cluster: &NamespacedCluster, host: &str, size: &str) {
     let state = cluster.host_directory(host).join("state");
     cluster.dev(&["kill", host]);
     let before = cluster.host_directory(host).join("state.before");
     std::fs::rename(&state, &before).expect("moved");
     std::fs::create_dir(&state).expect("made");
     let nothing: Option<&str> = None;
-    nix::mount::mount(nothing, &state, Some("tmpfs"), nix::mount::MsFlags::empty(), Some("size=64m,mode=711"))
-        .expect("mounted");
+    nix::mount::mount(
+        nothing,
+        &state,
+        Some("tmpfs"),
+        nix::mount::MsFlags::empty(),
+        Some(&*format!("size={size},mode=711")),
+    )
+    .expect("mounted");
     let copied = Command::new("cp").args(["-a", "--"]).arg(before.join(".")).arg(&state).status().expect("cp runs");
     assert!(copied.success());
     cluster.dev(&["restart", host]);

@@ -35,6 +35,7 @@ mod removal;
 mod services;
 mod sharing;
 mod stack_files;
+mod standby;
 mod swarm;
 mod troubles;
 mod updates;

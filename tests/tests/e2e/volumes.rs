@@ -106,8 +106,41 @@ fn stalled_backup(cluster: &NamespacedCluster, ticks: &std::path::Path) -> std::
 }
 
 #[test]
+fn a_task_runs_while_the_client_of_a_backup_is_slow() {
+    let cluster = cluster(1, 1, &[]);
+    if !stack_blocksync::has_reliable_stamps(std::fs::File::open(cluster.scratch()).expect("a directory")) {
+        stack_testenv::skip("temporary files are not on ext4, XFS or btrfs");
+    }
+    cluster.stack_ok(&["deploy", &counting(&cluster)]);
+    let data = data(&cluster, "node1", "shop_rows");
+    wait_for_ticks(&cluster, &data.join("ticks"));
+    // More than all buffers on the way.
+    std::fs::write(data.join("large"), vec![7; 96 << 20]).expect("written");
+    let mut command = cluster.command(&["volume", "backup", "shop_rows", "-"]);
+    let mut backup = command.stdout(std::process::Stdio::piped()).spawn().expect("stack runs");
+    let (mut output, mut archive) = (backup.stdout.take().expect("a pipe"), vec![0]);
+    std::io::Read::read_exact(&mut output, &mut archive).expect("the first byte");
+    wait_for_ticks(&cluster, &data.join("ticks"));
+    cluster.stack_ok(&["exec", "shop/db", "sh", "-c", "echo later >/data/starts"]);
+    std::io::Read::read_to_end(&mut output, &mut archive).expect("the rest");
+    assert!(backup.wait().expect("it ended").success());
+    let path = cluster.scratch().join("rows.tar");
+    std::fs::write(&path, archive).expect("written");
+    let starts = std::process::Command::new("tar").arg("-xOf").arg(path).arg("./starts").output().expect("tar runs");
+    assert_eq!(starts.stdout, b"start\n");
+    let volumes = cluster.host_directory("node1").join("state/volumes");
+    cluster.wait("the removal of the copy", || {
+        let count = std::fs::read_dir(&volumes).expect("the volumes").count();
+        if count == 1 { Ok(()) } else { Err(count) }
+    });
+    cluster.down();
+}
+
+#[test]
 fn a_paused_task_goes_on_after_every_end_of_a_backup() {
     let cluster = cluster(1, 1, &[]);
+    // There the task is paused for the whole backup.
+    crate::disk::give_tmpfs(&cluster, "node1", "256m");
     cluster.stack_ok(&["deploy", &counting(&cluster)]);
     cluster.wait_ready("shop/db", 1);
     let data = data(&cluster, "node1", "shop_rows");

@@ -16,7 +16,7 @@ pub enum VolumeCommand {
         /// Full name; `STACK_KEY` in a stack
         name: String,
     },
-    /// Write the data of a volume to a tar archive; its containers are paused meanwhile
+    /// Write the data of a volume to a tar archive; its containers are paused for the last changes
     Backup {
         /// Full name; `STACK_KEY` in a stack
         name: String,
@@ -49,6 +49,14 @@ pub enum VolumeCommand {
         /// Do not wait for the end of the move
         #[arg(short, long)]
         detach: bool,
+    },
+    /// Continue with the standby copy of a volume whose host is lost; writes since its last update are lost
+    Promote {
+        /// Full name; `STACK_KEY` in a stack
+        name: String,
+        /// Host with the copy [default: that of the newest one]
+        #[arg(long, value_name = "NODE")]
+        node: Option<String>,
     },
     /// Remove a volume with its data from all hosts
     Rm {

@@ -91,8 +91,8 @@ pub async fn backup(
             .with_hint("every image needs a host that is up; `stack image ls` shows their hosts")
     };
     while let Some(chunk) = sealed.try_next().await.map_err(broke_off)? {
-        destination.write(&chunk).map_err(|error| volume_data::failed("write", file, &error))?;
         size += chunk.len() as u64;
+        destination = destination.write(chunk).await.map_err(|error| volume_data::failed("write", file, &error))?;
     }
     destination.finish().map_err(|error| volume_data::failed("write", file, &error))?;
     output::story(&format!("backup of {what}: {}", output::bytes(size)));

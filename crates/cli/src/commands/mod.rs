@@ -49,3 +49,4 @@ mod transfers;
 pub mod version;
 pub mod volume;
 mod volume_data;
+mod volume_standby;

@@ -60,6 +60,7 @@ pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) 
             (0, 0) => {
                 output::story(&format!("{node} has no tasks"));
                 wait_for_images(client, node).await?;
+                wait_for_standbys(client, node).await;
                 return Ok(ExitCode::Done);
             }
             (0, _) => {
@@ -101,6 +102,24 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
             }
             count => output::status(&format!("{node}: {count} images are being copied")),
         }
+        tokio::time::sleep(LOOK).await;
+    }
+}
+
+/// Waits until other hosts have newer standby copies than those of a node, as far as they can.
+async fn wait_for_standbys(client: &Client, node: &str) {
+    loop {
+        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
+        let standbys = volumes.iter().filter_map(|volume| Some((&volume.name, volume.standby.as_ref()?)));
+        let left: Vec<_> = standbys.filter(|(_, standby)| standby.node.as_deref() == Some(node)).collect();
+        if left.iter().all(|(_, standby)| standby.problem.is_some()) {
+            for (name, standby) in left {
+                let problem = standby.problem.as_deref().unwrap_or_default();
+                output::story(&format!("the only standby copy of {name} stays there: {problem}"));
+            }
+            return;
+        }
+        output::status(&format!("{node}: {} standby copies are being replaced", left.len()));
         tokio::time::sleep(LOOK).await;
     }
 }

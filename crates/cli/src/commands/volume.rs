@@ -7,7 +7,7 @@ use stack_api::volumes::{
 use stack_api::{Client, routes};
 
 use crate::arguments::VolumeCommand;
-use crate::commands::volume_data;
+use crate::commands::{volume_data, volume_standby};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::prompt;
@@ -20,21 +20,27 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
             let volumes: Vec<VolumeView> =
                 session.reader()?.call(routes::VOLUMES, &[], Some(&query), None::<&()>, QUICK).await?;
             let now = output::now();
-            output::listing(arguments.format, &volumes, &["NAME", "SIZE", "NODES", "SERVICES", "BACKUP"], |volume| {
-                let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
-                let backup = volume.backup.as_ref().map_or_else(
-                    || "-".to_owned(),
-                    |last| match &last.problem {
-                        Some(problem) => match last.succeeded {
-                            Some(time) => format!("{} ago, then failed: {problem}", output::ago(time, now)),
-                            None => format!("failed: {problem}"),
+            output::listing(
+                arguments.format,
+                &volumes,
+                &["NAME", "SIZE", "NODES", "SERVICES", "STANDBY", "BACKUP"],
+                |volume| {
+                    let services: Vec<String> = volume.services.iter().map(ToString::to_string).collect();
+                    let backup = volume.backup.as_ref().map_or_else(
+                        || "-".to_owned(),
+                        |last| match &last.problem {
+                            Some(problem) => match last.succeeded {
+                                Some(time) => format!("{} ago, then failed: {problem}", output::ago(time, now)),
+                                None => format!("failed: {problem}"),
+                            },
+                            None => format!("{} ago", output::ago(last.due, now)),
                         },
-                        None => format!("{} ago", output::ago(last.due, now)),
-                    },
-                );
-                let (size, nodes) = (size(volume.size_bytes), volume.nodes.join(" "));
-                vec![volume.name.clone(), size, nodes, services.join(" "), backup]
-            })?;
+                    );
+                    let (size, nodes) = (size(volume.size_bytes), volume.nodes.join(" "));
+                    let standby = volume_standby::column(volume.standby.as_ref(), now);
+                    vec![volume.name.clone(), size, nodes, services.join(" "), standby, backup]
+                },
+            )?;
         }
         VolumeCommand::Inspect { name } => {
             let volume: VolumeDetail = session.reader()?.invoke(routes::VOLUME, &[&name], QUICK).await?;
@@ -49,6 +55,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         VolumeCommand::Move { name, to, detach } => {
             return volume_data::move_to(&session.client()?, &name, to, detach).await;
         }
+        VolumeCommand::Promote { name, node } => return volume_standby::promote(&session.client()?, &name, node).await,
         VolumeCommand::Rm { name, node } => {
             for removed in remove(&session.client()?, &name, node).await? {
                 output::data(&format!("{}: removed {name}{}", removed.node, freed(removed.freed_bytes)));

@@ -64,11 +64,16 @@ impl Destination {
         Ok(Self::File { partial, file, path: path.to_owned() })
     }
 
-    pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
-        match self {
-            Self::Output(output) => output.write_all(bytes),
-            Self::Opened(file) | Self::File { file, .. } => file.write_all(bytes),
-        }
+    /// On another thread: a reader that stalls must not keep this process from answering the keep-alives of its connection.
+    pub async fn write(mut self, bytes: impl AsRef<[u8]> + Send + 'static) -> io::Result<Self> {
+        let write = move || {
+            match &mut self {
+                Self::Output(output) => output.write_all(bytes.as_ref())?,
+                Self::Opened(file) | Self::File { file, .. } => file.write_all(bytes.as_ref())?,
+            }
+            Ok(self)
+        };
+        tokio::task::spawn_blocking(write).await.map_err(io::Error::other)?
     }
 
     pub fn finish(&mut self) -> io::Result<()> {
@@ -100,12 +105,16 @@ pub async fn backup(client: &Client, name: &str, path: &Path, query: &BackupQuer
     while let Some(piece) = archive.next().await {
         let piece = piece.map_err(|error| {
             let message = format!("the backup broke off after {}: {}", output::bytes(total), chain(&error));
-            let hint = "a container with the volume started, a host ended, or nothing was written for 30 s. Try again; \
-                        `--live` does not depend on containers";
+            let hint = if query.live {
+                "the log of the volume's host has the reason"
+            } else {
+                "a host ended. Or the containers were paused for the whole backup, and one started or nothing was written for 30 s: \
+                 `--live` does not pause them"
+            };
             Failure::new(ExitCode::Failed, message).with_hint(hint)
         })?;
         total += piece.len() as u64;
-        destination.write(&piece).map_err(|error| failed("write", path, &error))?;
+        destination = destination.write(piece).await.map_err(|error| failed("write", path, &error))?;
         transfers.set(name, total, 0);
     }
     destination.finish().map_err(|error| failed("write", path, &error))?;

@@ -7,6 +7,7 @@ pub mod liveness;
 pub mod lives;
 mod moves;
 pub mod sources;
+mod standby;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -162,6 +163,7 @@ impl Control {
                 tasks.spawn(self.clone().keep_copies());
                 tasks.spawn(self.clone().prune_images());
                 tasks.spawn(self.clone().move_volumes());
+                tasks.spawn(self.clone().keep_standbys());
                 tasks.spawn(self.clone().back_up_volumes());
             }
             tokio::select! {

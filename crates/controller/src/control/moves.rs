@@ -6,15 +6,18 @@ use std::time::Duration;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use stack_api::standby::{HostPromoteRequest, RoundMode, SetAsideRequest};
 use stack_api::volumes::{FetchVolumeRequest, OfferVolumeRequest};
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_model::node::MOVES_VOLUMES;
-use stack_model::{Node, NodeId};
-use stack_planner::moves::{VolumeChange, VolumeMove, VolumeStep, steps};
+use stack_model::{Milliseconds, Node, NodeId};
+use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, of_generation, steps};
+use stack_planner::standby::{self, Group, Promotion};
 use stack_planner::{Command, State};
 use tokio::task::{AbortHandle, JoinSet};
 
 use super::Control;
+use super::standby::Round;
 use crate::mesh::MeshError;
 
 /// A step that failed is repeated after this time, doubling to [`LONGEST`].
@@ -61,8 +64,26 @@ impl Control {
             let state = self.inner.store.state();
             let result = match &step {
                 VolumeStep::Copy(moving) => {
-                    let copied = self.copy(&state, &name, moving).await;
-                    copied.map(|()| VolumeChange::Arrive { generation: moving.generation })
+                    let generation = moving.generation;
+                    match moving.transfer {
+                        Transfer::Archive => {
+                            self.copy(&state, &name, moving).await.map(|()| VolumeChange::Arrive { generation })
+                        }
+                        Transfer::PreCopy => {
+                            self.copy_changes(&state, moving).await.map(|()| VolumeChange::PreCopied { generation })
+                        }
+                        Transfer::Remainder => {
+                            self.copy_changes(&state, moving).await.map(|()| VolumeChange::Arrive { generation })
+                        }
+                    }
+                }
+                VolumeStep::Promote { node, promotion } => {
+                    let promoted = self.promote(&state, *node, promotion).await;
+                    promoted.map(|()| VolumeChange::Promoted { generation: promotion.generation })
+                }
+                VolumeStep::SetAside { node, generation } => {
+                    let renamed = self.set_aside(&state, &name, *node, *generation).await;
+                    renamed.map(|()| VolumeChange::SetAside { node: *node, generation: *generation })
                 }
                 VolumeStep::Abandon { generation, reason } => {
                     Ok(VolumeChange::Abandon { generation: *generation, reason: reason.clone() })
@@ -82,7 +103,16 @@ impl Control {
                         VolumeStep::Copy(moving) if failures >= ATTEMPTS || error.code == ErrorCode::Unprocessable => {
                             Some(VolumeChange::Abandon { generation: moving.generation, reason: error.message })
                         }
-                        VolumeStep::Copy(_) | VolumeStep::Abandon { .. } | VolumeStep::Clean { .. } => None,
+                        VolumeStep::Promote { promotion, .. } => {
+                            for name in standby::of_promotion(&state, promotion.generation) {
+                                self.note_standby_problem(&name, Some(error.message.clone())).await;
+                            }
+                            None
+                        }
+                        VolumeStep::Copy(_)
+                        | VolumeStep::Abandon { .. }
+                        | VolumeStep::Clean { .. }
+                        | VolumeStep::SetAside { .. } => None,
                     }
                 }
             };
@@ -102,6 +132,35 @@ impl Control {
         let labels = self.ask(from, http::Method::POST, (routes::HOST_VOLUME_OFFER.path, name, ""), &offer).await?;
         let fetch = FetchVolumeRequest { from: from.id, address: from.address, generation: moving.generation, labels };
         self.ask(to, http::Method::POST, (routes::HOST_VOLUME_FETCH.path, name, ""), &fetch).await
+    }
+
+    async fn copy_changes(&self, state: &State, moving: &VolumeMove) -> Result<(), ErrorBody> {
+        let volumes = &of_generation(state, moving.generation);
+        // The pre-copy to the host of a standby copy must not make that inconsistent.
+        let is_standby = |group: &Group| {
+            volumes.first() == Some(&group.name)
+                && group.copy_on(state, moving.to).is_some_and(|copy| copy.taken_at.is_some())
+                && state.volumes.get(&group.name).is_some_and(|home| home.standby_problem.is_none())
+        };
+        let (mode, generation) = match standby::groups(state).into_iter().find(is_standby) {
+            _ if moving.transfer == Transfer::Remainder => (RoundMode::Stopped, Some(moving.generation)),
+            Some(group) => (RoundMode::Paused { max_pause: group.spec.max_pause }, None),
+            None => (RoundMode::Live, None),
+        };
+        self.round(Round { volumes, from: moving.from, to: moving.to, mode, interval: Milliseconds(0), generation })
+            .await
+    }
+
+    async fn promote(&self, state: &State, node: NodeId, promotion: &Promotion) -> Result<(), ErrorBody> {
+        let generation = promotion.generation;
+        let request = HostPromoteRequest { volumes: standby::of_promotion(state, generation), generation };
+        let path = (routes::HOST_STANDBY_PROMOTE.path, promotion.copy.as_str(), "");
+        self.ask(find(state, node)?, http::Method::POST, path, &request).await
+    }
+
+    async fn set_aside(&self, state: &State, name: &str, node: NodeId, until: u64) -> Result<(), ErrorBody> {
+        let path = (routes::HOST_VOLUME_SET_ASIDE.path, name, "");
+        self.ask(find(state, node)?, http::Method::POST, path, &SetAsideRequest { until }).await
     }
 
     async fn clean(&self, state: &State, name: &str, node: NodeId, generation: u64) -> Result<(), ErrorBody> {
@@ -147,6 +206,6 @@ impl Control {
     }
 }
 
-fn find(state: &State, id: NodeId) -> Result<&Node, ErrorBody> {
+pub(super) fn find(state: &State, id: NodeId) -> Result<&Node, ErrorBody> {
     state.nodes.get(&id).ok_or_else(|| ErrorBody::new(ErrorCode::NotFound, format!("there is no node {id}")))
 }

@@ -66,7 +66,7 @@ pub(super) async fn examine(
     for (examined, node) in view.nodes.iter_mut().zip(&nodes) {
         examined.findings.extend(doctor_volumes::of_node(&state, node, context.store.time()));
         if node.id == context.store.node() {
-            examined.findings.extend(doctor_volumes::of_cluster(&state));
+            examined.findings.extend(doctor_volumes::of_cluster(&state, context.store.time()));
         }
     }
     Ok(Json(view))

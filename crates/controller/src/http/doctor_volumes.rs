@@ -6,12 +6,16 @@ use stack_api::examination::{Finding, Verdict};
 use stack_model::schedule::stamp;
 use stack_model::{Node, Timestamp};
 use stack_planner::volumes::{needed, services};
-use stack_planner::{State, backups, images, inventory};
+use stack_planner::{State, backups, images, inventory, standby};
 
 /// Tasks that wait for the data of a host, backups that failed, and tasks that the state did not know.
 pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, _) in state.volumes.iter().filter(|(_, home)| home.nodes().contains(&node.id)) {
+        let promote = standby::newest(state, name).map(|found| {
+            format!("`stack volume promote {name}` uses a standby copy that is {} old; or ", now.since(found.taken_at))
+        });
+        let promote = promote.unwrap_or_default();
         let users = || {
             services(state, name).filter(|(key, service, slot)| {
                 needed(state, key, service, *slot).any(|(home, volume)| home == node.id && volume == name.as_str())
@@ -19,7 +23,7 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
         };
         for (key, ..) in users().filter(|(_, service, _)| service.unplaced.is_some()) {
             let remedy = format!(
-                "start the host, restore a backup (`stack volume restore {name} FILE --node NODE`), move the volume \
+                "{promote}start the host, restore a backup (`stack volume restore {name} FILE --node NODE`), move the volume \
                  (`stack volume move {name}`), or give it up (`stack volume forget {name}`)"
             );
             let text = format!("{key} waits for its volume {name}, which is here alone");
@@ -27,7 +31,7 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
         }
         if inventory::is_missing(state, name, node.id) && services(state, name).next().is_some() {
             let text = format!("volume {name} should be here, and is missing or was replaced by an older one");
-            let remedy = format!("`stack backup restore {name}`, or give it up: `stack volume forget {name}`");
+            let remedy = format!("{promote}`stack backup restore {name}`, or give it up: `stack volume forget {name}`");
             findings.push(Finding::of("data", Verdict::Failure, text, remedy));
         }
     }
@@ -55,7 +59,16 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
 }
 
 /// Findings that belong to no host.
-pub(super) fn of_cluster(state: &State) -> Vec<Finding> {
+pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
+    let standbys = standby::status(state, now).into_iter().filter_map(|(name, problem)| {
+        let text = format!("the standby copy of volume {name} is not up to date: {}", problem?);
+        Some(Finding::of(
+            "standby",
+            Verdict::Failure,
+            text,
+            "`stack volume ls` shows the age of the last complete copy",
+        ))
+    });
     let impossible = backups::impossible(state).map(|(name, reason)| {
         let text = format!("volume {name} gets no backups: {reason}");
         Finding::of("backup", Verdict::Failure, text, "remove its `x-stack-backup`, and back it up in another way")
@@ -69,5 +82,5 @@ pub(super) fn of_cluster(state: &State) -> Vec<Finding> {
         let text = format!("{key} is newer than the restored state, and its tasks have ended");
         Finding::of("restore", Verdict::Failure, text, format!("deploy the current files of stack {}", key.stack))
     });
-    impossible.chain(lost).chain(ended).collect()
+    impossible.chain(standbys).chain(lost).chain(ended).collect()
 }

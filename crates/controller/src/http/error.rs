@@ -103,6 +103,7 @@ const fn code_of(rejected: &Rejected) -> ErrorCode {
         | Rejected::NetworkHasGuests { .. }
         | Rejected::VolumeInUse { .. }
         | Rejected::VolumeStays { .. }
+        | Rejected::NoPromotion { .. }
         | Rejected::FileExists { .. }
         | Rejected::FileInUse { .. } => ErrorCode::Conflict,
         Rejected::UnknownStack { .. }

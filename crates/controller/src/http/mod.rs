@@ -29,6 +29,7 @@ mod shipping;
 mod signed;
 mod speaker;
 mod stacks;
+mod standby;
 mod task_streams;
 mod tasks;
 mod unread_body;
@@ -128,6 +129,7 @@ fn for_callers(context: Context) -> Router {
     mount(routes::BACKUP_VOLUME, get(volume_data::backup));
     mount(routes::RESTORE_VOLUME, put(volume_data::restore).layer(DefaultBodyLimit::disable()));
     mount(routes::MOVE_VOLUME, post(volume_data::begin_move));
+    mount(routes::PROMOTE_VOLUME, post(standby::promote));
     mount(routes::VOLUME_BACKUPS, get(volume_backups::list));
     mount(routes::RUN_BACKUP, post(volume_backups::run));
     mount(routes::VOLUME_BACKUP, get(volume_backups::read));

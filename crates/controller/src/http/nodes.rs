@@ -13,6 +13,7 @@ use stack_api::views::{NodeView, RemovedNodeView};
 use stack_api::{ErrorCode, routes};
 use stack_model::node::{EDITS, LEAVES};
 use stack_model::{Availability, Node, NodeId, Readiness, TaskId};
+use stack_planner::removal::Loss;
 use stack_planner::{Applied, Command};
 
 use super::cluster_images::credentials;
@@ -112,8 +113,16 @@ async fn remove_node(
     let state = context.store.state();
     let node = find_node(&state, &id.to_string())?;
     keep_majority(context, &state, node)?;
-    let lost_volumes: Vec<String> = stack_planner::volumes::only_on(&state, id).map(str::to_owned).collect();
-    let lost_images: Vec<String> = stack_planner::images::needed_only_on(&state, Some(id)).into_iter().collect();
+    let Loss { volumes: lost_volumes, images: lost_images, is_unknown } = stack_planner::removal::loss(&state, id);
+    if is_unknown && !force {
+        let message = format!(
+            "`{}` has not reported since the restore, and may have data that is newer than the backup",
+            node.name
+        );
+        return Err(
+            Failure::new(ErrorCode::Conflict, message).with_hint("start it, or give its data up with `--force`")
+        );
+    }
     if !force {
         keep_data(node, &lost_volumes, &lost_images)?;
     }
@@ -132,7 +141,7 @@ fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), F
     let message = format!("`{}` has the only copy of {}", node.name, lists.join("; and of "));
     let remedy = match node.readiness {
         Readiness::Ready => format!("move them with `stack node drain {} --move-volumes --wait`", node.name),
-        Readiness::Down => "start the host, or restore backups on other hosts".to_owned(),
+        Readiness::Down => "start the host, promote standby copies, or restore backups on other hosts".to_owned(),
     };
     Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("{remedy}; `--force` gives them up")))
 }

@@ -12,7 +12,7 @@ use http::Method;
 use stack_api::views::Written;
 use stack_api::volumes::{BackupQuery, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserView};
 use stack_api::{ErrorBody, ErrorCode, routes};
-use stack_model::node::{MOVES_VOLUMES, READS_BACKUPS};
+use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS};
 use stack_model::{Node, NodeId, Readiness, ServiceKey};
 use stack_planner::moves::{self, VolumeChange};
 use stack_planner::volumes::{self, VolumeHome};
@@ -199,7 +199,10 @@ pub(super) async fn begin_move(
         }
         moves::check_target(&state, &name, target.id)?;
     }
-    let change = VolumeChange::Move { to: target.id };
+    let can_pre_copy = state.controllers_know(COPIES_BLOCKS)
+        && homes(&state, &name).into_iter().chain([target]).all(|node| node.description.protocol >= COPIES_BLOCKS);
+    let to = target.id;
+    let change = if can_pre_copy { VolumeChange::MoveWithPreCopy { to } } else { VolumeChange::Move { to } };
     Ok(written(context.store.propose_as(&Command::ChangeVolume { name: name.clone(), change }, &request).await?))
 }
 

@@ -14,11 +14,11 @@ use stack_api::volumes::{
 use stack_api::{ErrorBody, ErrorCode, routes};
 use stack_model::node::{FORGETS_VOLUMES, MOVES_VOLUMES};
 use stack_model::{Node, NodeId, Readiness, ServiceKey, StackSpec, Task};
-use stack_planner::moves::VolumeChange;
+use stack_planner::moves::{Transfer, VolumeChange};
 use stack_planner::volumes::{
     VolumeHome, is_host_path, is_only_on, needed, services, spec as volume_spec, tasks, users,
 };
-use stack_planner::{Command, Rejected};
+use stack_planner::{Command, Rejected, standby};
 
 use super::error::known_to_all;
 use super::extract::{Named, Query, RequestId};
@@ -71,7 +71,7 @@ pub(super) async fn list(
     Query(query): Query<VolumesQuery>,
 ) -> Result<Json<Vec<VolumeView>>, Failure> {
     context.store.read_barrier().await?;
-    let state = context.store.state();
+    let state = stack_planner::inventory::with_unrecorded(&context.store.state());
     let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
     if query.sizes && !state.volumes.is_empty() {
         let answers = ask_all(&context, &state, &request, None).await;
@@ -81,6 +81,7 @@ pub(super) async fn list(
             }
         }
     }
+    let standbys = standby::status(&state, context.store.time());
     let view = |(name, home): (&String, &VolumeHome)| VolumeView {
         name: name.clone(),
         nodes: home.nodes().iter().filter_map(|id| state.nodes.get(id)).map(|node| node.name.clone()).collect(),
@@ -97,6 +98,7 @@ pub(super) async fn list(
         moving: moving(&state, name).0,
         failed_move: moving(&state, name).1,
         backup: last_backup(home),
+        standby: super::standby::view(&state, &standbys, name),
     };
     Ok(Json(state.volumes.iter().filter(|(name, _)| !is_host_path(name)).map(view).collect()))
 }
@@ -230,7 +232,12 @@ fn moving(state: &stack_planner::State, name: &str) -> (Option<VolumeMoveView>, 
         from: named(moving.from),
         to: named(moving.to),
         since: moving.since,
-        step: if stops { "stops its tasks" } else { "copies its data" }.to_owned(),
+        step: match moving.transfer {
+            Transfer::PreCopy => "pre-copies its data",
+            Transfer::Archive | Transfer::Remainder if stops => "stops its tasks",
+            Transfer::Archive | Transfer::Remainder => "copies its data",
+        }
+        .to_owned(),
     });
     let failed = home.failed.as_ref().map(|failed| FailedMoveView {
         to: named(failed.to),
@@ -303,6 +310,7 @@ pub(super) async fn inspect(
         moving: moving(&state, &name).0,
         failed_move: moving(&state, &name).1,
         backup: state.volumes.get(&name).and_then(last_backup),
+        standby: super::standby::view(&state, &standby::status(&state, context.store.time()), &name),
         name,
     }))
 }

@@ -97,7 +97,10 @@ pub fn messages(before: &State, after: &State) -> Vec<Message> {
             EventKind::Network { name, action } => {
                 tell(Type::NETWORK, at_once(*action)?, between_id(name), vec![("name", name.clone())])
             }
-            EventKind::Stack { .. } | EventKind::Task { .. } | EventKind::Backup { .. } => None,
+            EventKind::Stack { .. }
+            | EventKind::Task { .. }
+            | EventKind::Backup { .. }
+            | EventKind::ClusterBackup { .. } => None,
         }
     };
     between(before, after).into_iter().filter_map(one).collect()

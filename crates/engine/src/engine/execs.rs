@@ -22,6 +22,8 @@ use stack_faults::crash_point;
 
 /// How long it is known how an exec ended.
 const KEPT: Duration = Duration::from_secs(300);
+const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
+const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long a helper may take to answer an engine that has just come.
 const HELPER_ANSWERS: Duration = Duration::from_secs(5);
 
@@ -62,15 +64,22 @@ impl ExecSlot {
     }
 }
 
-impl super::Slot {
-    /// Refuses commands in a container that is paused: they would stand still with it, and their caller would wait.
-    pub(super) fn is_awake(&self) -> Result<(), ExecError> {
-        let data = locked(&self.data);
-        if data.paused { Err(ExecError::Paused { id: data.record.id.clone() }) } else { Ok(()) }
-    }
-}
-
 impl Engine {
+    /// Refuses commands in a container that a user has paused: they would stand still with it, and their caller would wait. The pause for
+    /// a backup or a standby copy ends by itself, and is waited for.
+    pub(super) async fn check_awake(&self, slot: &super::Slot) -> Result<(), ExecError> {
+        let (id, deadline) = (slot.record().id.clone(), Instant::now() + HOLD_TIMEOUT);
+        while self.is_paused(&id) {
+            let holds = self.inner.holds.lock().await;
+            if self.is_paused(&id) && (!holds.contains_key(&id) || Instant::now() > deadline) {
+                return Err(ExecError::Paused { id });
+            }
+            drop(holds);
+            tokio::time::sleep(HOLD_POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
     fn exec_slot(&self, id: &ExecId) -> Result<Arc<ExecSlot>, ExecError> {
         locked(&self.inner.execs).get(id).cloned().ok_or_else(|| ExecError::NoSuchExec { id: id.clone() })
     }
@@ -88,7 +97,7 @@ impl Engine {
         let slot = self.slot(container).ok_or_else(missing)?;
         let not_running = || ExecError::NotRunning { id: container.clone() };
         let ContainerState::Running { pid, .. } = slot.current() else { return Err(not_running()) };
-        slot.is_awake()?;
+        self.check_awake(&slot).await?;
         let id = ExecId::draw();
         let (launcher, record) = (self.inner.launcher.clone(), slot.record());
         let exec = Arc::new(ExecSlot::new(id.clone(), container.clone(), config.clone(), ExecState::Created));
@@ -200,7 +209,7 @@ impl Engine {
         let slot = self.slot(container).ok_or_else(|| ExecError::Missing { id: container.clone() })?;
         let not_running = || ExecError::NotRunning { id: container.clone() };
         let ContainerState::Running { pid, .. } = slot.current() else { return Err(not_running()) };
-        slot.is_awake()?;
+        self.check_awake(&slot).await?;
         let failed =
             |what: &'static str| move |source: io::Error| ExecError::Shim { id: container.clone(), what, source };
         let directory = self.exec_directory(exec);

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -15,8 +16,7 @@ use crate::copying::{ArchiveStream, PieceWriter, outgoing};
 use crate::image::compression::compressor;
 use crate::image::pack::{PackError, Reading};
 use crate::image::stream::{channel, pump};
-use crate::volume::{Origin, VolumeDataError, VolumeError};
-use stack_faults::crash_point;
+use crate::volume::{AloneClaim, Origin, ReadClaim, VolumeDataError, VolumeError, write_archive};
 
 /// A client that takes nothing for this time does not keep containers paused any longer.
 const STALLED: Duration = Duration::from_secs(30);
@@ -74,6 +74,49 @@ async fn watch(bytes: Arc<AtomicU64>, cancelled: CancellationToken) {
     }
 }
 
+/// Writes everything but the end of the stream.
+fn write_form<W: Write>(data: &Path, id: &str, writer: W, reading: Reading, form: Form) -> Result<W, PackError> {
+    match form {
+        Form::Plain => write_archive(data, id, writer, reading),
+        Form::Compressed => Ok(write_archive(data, id, compressor(writer)?, reading)?.finish()?),
+    }
+}
+
+fn busy(name: &str) -> VolumeDataError {
+    VolumeError::Busy { name: name.to_owned() }.into()
+}
+
+/// The paused containers of some volumes. They are resumed also if this is dropped.
+pub struct PausedVolumes {
+    engine: Engine,
+    held: Vec<ContainerId>,
+    claims: Vec<ReadClaim>,
+}
+
+impl PausedVolumes {
+    /// Resumes the containers.
+    ///
+    /// # Errors
+    /// When one with the volumes may have run since the pause.
+    pub async fn resume(mut self) -> Result<(), VolumeDataError> {
+        let is_intact = self.held.iter().all(|id| self.engine.is_paused(id))
+            && !self.claims.iter().any(|claim| claim.ended.is_cancelled());
+        while let Some(id) = self.held.pop() {
+            self.engine.let_go(&id).await;
+        }
+        if is_intact { Ok(()) } else { Err(VolumeDataError::Resumed) }
+    }
+}
+
+impl Drop for PausedVolumes {
+    fn drop(&mut self) {
+        for id in self.held.drain(..) {
+            let engine = self.engine.clone();
+            tokio::spawn(async move { engine.let_go(&id).await });
+        }
+    }
+}
+
 impl Engine {
     /// The containers with a volume that run or start.
     fn running_with(&self, name: &str) -> Vec<ContainerId> {
@@ -90,6 +133,59 @@ impl Engine {
         let Some(id) = self.running_with(name).into_iter().next() else { return Ok(()) };
         let container = self.inspect(&id).map_or_else(|| id.to_string(), |container| container.name);
         Err(VolumeDataError::InUse { name: name.to_owned(), container })
+    }
+
+    /// Whether a container with a volume runs or starts.
+    #[must_use]
+    pub fn is_volume_running(&self, name: &str) -> bool {
+        !self.running_with(name).is_empty()
+    }
+
+    /// Keeps containers with a volume from starting.
+    ///
+    /// # Errors
+    /// When one runs, or its data is being read or replaced.
+    pub fn lock_volume(&self, name: &str) -> Result<AloneClaim, VolumeDataError> {
+        let claim = self.volumes().claim_alone(name).ok_or_else(|| busy(name))?;
+        self.check_stopped(name).map(|()| claim)
+    }
+
+    /// Renames a volume to `NAME.superseded-TIME`.
+    ///
+    /// # Errors
+    /// When it is missing or in use, or the disk refuses.
+    pub fn set_volume_aside(&self, name: &str) -> Result<(), VolumeDataError> {
+        let _claim = self.lock_volume(name)?;
+        self.volumes().inspect_local(name).and_then(|_| self.volumes().set_aside(name))
+    }
+
+    /// Pauses the running containers of some volumes. The future must not be cancelled.
+    ///
+    /// # Errors
+    /// When the data of one is being replaced, or a container cannot be paused.
+    pub async fn pause_volumes(&self, names: &[String]) -> Result<PausedVolumes, VolumeDataError> {
+        let claims = names.iter().map(|name| self.volumes().claim_read(name).ok_or_else(|| busy(name)));
+        let mut paused =
+            PausedVolumes { engine: self.clone(), held: Vec::new(), claims: claims.collect::<Result<_, _>>()? };
+        for id in names.iter().flat_map(|name| self.running_with(name)) {
+            if self.hold_still(&id).await.map_err(|error| VolumeDataError::Pause(Box::new(error)))? {
+                paused.held.push(id);
+            }
+        }
+        Ok(paused)
+    }
+
+    /// The copy `name` in a directory as the archive of the volume with this id. The directory is removed afterwards.
+    #[must_use]
+    pub fn archive_copy(directory: tempfile::TempDir, name: String, id: String, form: Form) -> ArchiveStream {
+        let (writer, stream) = outgoing(CancellationToken::new());
+        tokio::task::spawn_blocking(move || {
+            let written = write_form(&directory.path().join(&name).join("_data"), &id, writer, Reading::Still, form);
+            if let Err(error) = written.and_then(|writer| Ok(writer.finish()?)) {
+                tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive is broken off");
+            }
+        });
+        stream
     }
 
     /// The data of a volume as an archive.
@@ -115,68 +211,36 @@ impl Engine {
         consistency: Consistency,
         form: Form,
     ) -> Result<ArchiveStream, VolumeDataError> {
-        self.volumes().inspect_local(&name)?;
-        let busy = || VolumeDataError::Volume(VolumeError::Busy { name: name.clone() });
-        let (mut reader, mut alone) = (None, None);
-        match consistency {
-            Consistency::Live => {}
-            Consistency::Paused => reader = Some(self.volumes().claim_read(&name).ok_or_else(busy)?),
-            Consistency::Alone => {
-                alone = Some(self.volumes().claim_alone(&name).ok_or_else(busy)?);
-                self.check_stopped(&name)?;
-            }
-        }
-        let mut held = Vec::new();
-        if reader.is_some() {
-            for id in self.running_with(&name) {
-                match self.hold_still(&id).await {
-                    Ok(true) => held.push(id),
-                    Ok(false) => {}
-                    Err(error) => {
-                        self.let_all_go(&held).await;
-                        return Err(VolumeDataError::Pause(Box::new(error)));
-                    }
-                }
-            }
-        }
-        crash_point!("transfer.begun");
-        let cancelled = reader.as_ref().map(|claim| claim.ended.clone()).unwrap_or_default();
+        let (paused, alone) = match consistency {
+            Consistency::Live => (None, None),
+            Consistency::Paused => (Some(self.pause_volumes(std::slice::from_ref(&name)).await?), None),
+            Consistency::Alone => (None, Some(self.lock_volume(&name)?)),
+        };
+        let (id, data) = (self.volumes().inspect_local(&name)?.id(), self.volumes().data(&name)?);
+        let claim = paused.as_ref().and_then(|paused| paused.claims.first());
+        let cancelled = claim.map(|claim| claim.ended.clone()).unwrap_or_default();
         let (writer, stream) = outgoing(cancelled.clone());
         let bytes = Arc::new(AtomicU64::new(0));
         let writer = Counted { writer, bytes: Arc::clone(&bytes) };
-        let watched = tokio::spawn(cancelled.clone().run_until_cancelled_owned(watch(bytes, cancelled)));
+        let watched = (consistency != Consistency::Live)
+            .then(|| tokio::spawn(cancelled.clone().run_until_cancelled_owned(watch(bytes, cancelled))));
         tokio::spawn(async move {
-            let (engine, paused, volume) = (self.clone(), held.clone(), name.clone());
             let work = move || -> Result<(), VolumeDataError> {
                 let reading = if consistency == Consistency::Live { Reading::Live } else { Reading::Still };
-                let write = PackError::Write;
-                let Counted { writer, .. } = match form {
-                    Form::Plain => engine.volumes().write_archive(&volume, writer, reading)?,
-                    Form::Compressed => {
-                        let compressor = compressor(writer).map_err(write)?;
-                        engine.volumes().write_archive(&volume, compressor, reading)?.finish().map_err(write)?
-                    }
-                };
-                if !paused.iter().all(|id| engine.is_paused(id)) {
-                    return Err(VolumeDataError::Resumed);
+                let Counted { writer, .. } = write_form(&data, &id, writer, reading, form)?;
+                if let Some(paused) = paused {
+                    tokio::runtime::Handle::current().block_on(paused.resume())?;
                 }
-                Ok(writer.finish().map_err(write)?)
+                drop(alone);
+                Ok(writer.finish().map_err(PackError::Write)?)
             };
             let outcome = tokio::task::spawn_blocking(work).await.unwrap_or(Err(VolumeDataError::Interrupted));
-            watched.abort();
-            self.let_all_go(&held).await;
-            drop((reader, alone));
+            watched.inspect(tokio::task::JoinHandle::abort);
             if let Err(error) = outcome {
                 tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive is broken off");
             }
         });
         Ok(stream)
-    }
-
-    async fn let_all_go(&self, held: &[ContainerId]) {
-        for id in held {
-            self.let_go(id).await;
-        }
     }
 
     /// Reads an archive as a restore would, without writing anything. Returns the number of its entries, and whether it has a digest.
@@ -230,8 +294,7 @@ impl Engine {
         let (engine, volume) = (self.clone(), name.to_owned());
         let work = move || {
             let arrival = engine.volumes().receive(&volume, reader)?;
-            let busy = || VolumeDataError::Volume(VolumeError::Busy { name: volume.clone() });
-            let _alone = engine.volumes().claim_alone(&volume).ok_or_else(busy)?;
+            let _alone = engine.volumes().claim_alone(&volume).ok_or_else(|| busy(&volume))?;
             // A container may have started in the meantime.
             if check()? {
                 return Ok(None);

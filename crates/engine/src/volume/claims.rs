@@ -32,7 +32,7 @@ pub(crate) struct ReadClaim {
 
 /// A volume that no container can start with.
 #[derive(Debug)]
-pub(crate) struct AloneClaim {
+pub struct AloneClaim {
     claims: Arc<Claims>,
     volume: String,
 }

@@ -60,7 +60,7 @@ pub enum VolumeDataError {
     #[error(transparent)]
     Pack(#[from] PackError),
     /// A paused container was resumed by another request.
-    #[error("a container was resumed while its volume was read")]
+    #[error("a container was resumed, started or stopped while its volume was read")]
     Resumed,
     /// The archive cannot be read.
     #[error("the archive cannot be read, and nothing was changed")]
@@ -120,7 +120,7 @@ pub enum Origin {
 }
 
 /// Writes a directory as an archive.
-pub(super) fn write_archive<W: Write>(data: &Path, id: &str, writer: W, reading: Reading) -> Result<W, PackError> {
+pub(crate) fn write_archive<W: Write>(data: &Path, id: &str, writer: W, reading: Reading) -> Result<W, PackError> {
     let root = OwnedFd::from(File::open(data)?);
     let mut packer = Packer::of_volume(Sealing::new(writer), reading);
     packer.archive().comment(|_| seal::announcement(id))?;
@@ -203,18 +203,15 @@ fn count_zeros(rest: &mut impl Read) -> io::Result<Option<u64>> {
 
 impl Volumes {
     /// The volume, if its data is on the disk of this host.
-    pub(crate) fn inspect_local(&self, name: &str) -> Result<Volume, VolumeDataError> {
+    ///
+    /// # Errors
+    /// It is missing, or mounts other storage.
+    pub fn inspect_local(&self, name: &str) -> Result<Volume, VolumeDataError> {
         let volume = self.inspect(name)?;
         match volume.options.get("device") {
             Some(device) => Err(VolumeDataError::Elsewhere { name: name.to_owned(), device: device.clone() }),
             None => Ok(volume),
         }
-    }
-
-    /// Writes the data of a volume as an archive.
-    pub(crate) fn write_archive<W: Write>(&self, name: &str, writer: W, reading: Reading) -> Result<W, PackError> {
-        let id = self.inspect(name).map_err(io::Error::other)?.id();
-        write_archive(&self.root.join(name).join("_data"), &id, writer, reading)
     }
 
     /// Unpacks an archive beside the volumes, and returns when it is whole and on the disk.
@@ -229,7 +226,6 @@ impl Volumes {
         if fs::symlink_metadata(data.join(SHIPPED)).is_ok_and(|record| record.is_file() && record.nlink() == 1) {
             fs::rename(data.join(SHIPPED), directory.path().join(SHIPPED)).map_err(failed)?;
         }
-        crash_point!("transfer.unpacked");
         let sync = || Ok(nix::unistd::syncfs(File::open(&data)?)?);
         sync().map_err(|source| VolumeDataError::Disk { action: "write everything", name: name.to_owned(), source })?;
         Ok(Arrival { directory, describes_root, source_id })
@@ -240,6 +236,56 @@ impl Volumes {
         renameat2(AT_FDCWD, from, AT_FDCWD, to, flags)?;
         File::open(&self.root)?.sync_all()?;
         crash_point!("transfer.exchanged");
+        Ok(())
+    }
+
+    /// Makes a directory with synced data a new volume. Without an id it gets a new one.
+    ///
+    /// # Errors
+    /// The name is invalid or taken, or the disk refuses.
+    pub fn adopt(
+        &self,
+        name: &str,
+        directory: &Path,
+        labels: &BTreeMap<String, String>,
+        id: Option<String>,
+        generation: u64,
+    ) -> Result<(), VolumeDataError> {
+        super::check_name(name)?;
+        let volume = Volume::new(name, labels);
+        let created_at = UNIX_EPOCH + Duration::from_millis(volume.created_at);
+        let adopt = || {
+            // Another host has sent it, and a link would lead a container out of the volume.
+            if ![directory, &directory.join("_data")]
+                .iter()
+                .all(|path| path.symlink_metadata().is_ok_and(|found| found.is_dir()))
+            {
+                return Err(io::ErrorKind::NotADirectory.into());
+            }
+            if directory.join(SHIPPED).symlink_metadata().is_ok_and(|found| !found.is_file()) {
+                return Err(io::ErrorKind::InvalidData.into());
+            }
+            if self.root.join(name).exists() && self.root.join(name).join("_data").symlink_metadata().is_err() {
+                remove_tree(&self.root.join(name))?;
+            }
+            // That of an interrupted attempt. If it stays, the next line fails.
+            let _ = fs::remove_file(directory.join(RECORD));
+            Volume { generation, id: id.or(volume.id), ..volume }.write(directory, created_at)?;
+            self.rename_durably(directory, &self.root.join(name), RenameFlags::RENAME_NOREPLACE)
+        };
+        adopt().map_err(|source| VolumeDataError::Disk { action: "adopt the data", name: name.to_owned(), source })?;
+        self.tell(name, VolumeEvent::Created);
+        Ok(())
+    }
+
+    /// Renames a volume to `NAME.superseded-TIME`.
+    pub(crate) fn set_aside(&self, name: &str) -> Result<(), VolumeDataError> {
+        let aside = format!("{name:.170}.superseded-{}", Volume::new(name, &BTreeMap::new()).created_at);
+        self.rename_durably(&self.root.join(name), &self.root.join(&aside), RenameFlags::RENAME_NOREPLACE)
+            .map_err(|source| VolumeDataError::Disk { action: "set the data aside", name: name.to_owned(), source })?;
+        tracing::warn!(volume = name, aside, "a standby copy has superseded a volume: its data is set aside");
+        self.tell(name, VolumeEvent::Removed);
+        self.tell(&aside, VolumeEvent::Created);
         Ok(())
     }
 
@@ -257,13 +303,8 @@ impl Volumes {
         let (directory, mut new) = (self.root.join(name), arrival.directory.path().to_owned());
         let moved_id = arrival.source_id.filter(|_| origin == Origin::Move);
         if !directory.exists() {
-            super::check(name)?;
-            let volume = Volume::new(name, labels);
-            let created_at = UNIX_EPOCH + Duration::from_millis(volume.created_at);
-            Volume { generation, id: moved_id.or(volume.id), ..volume }.write(&new, created_at).map_err(failed)?;
-            self.rename_durably(&new, &directory, RenameFlags::RENAME_NOREPLACE).map_err(failed)?;
+            self.adopt(name, &new, labels, moved_id, generation)?;
             drop(arrival.directory.keep());
-            self.tell(name, VolumeEvent::Created);
             return Ok(None);
         }
         let old = self.make(name, labels, &BTreeMap::new(), None)?;

@@ -12,7 +12,8 @@ fn volumes(place: &Path) -> Volumes {
 }
 
 fn archive(volumes: &Volumes, name: &str) -> Vec<u8> {
-    volumes.write_archive(name, Vec::new(), Reading::Still).unwrap()
+    write_archive(&volumes.data(name).unwrap(), &volumes.inspect(name).unwrap().id(), Vec::new(), Reading::Still)
+        .unwrap()
 }
 
 fn restore(volumes: &Volumes, name: &str, archive: &[u8]) -> Result<(), VolumeDataError> {

@@ -16,6 +16,7 @@ pub(super) struct Tracking {
     version: AtomicU64,
     kept: Mutex<BTreeSet<String>>,
     removed: Mutex<BTreeSet<String>>,
+    standbys: tokio::sync::Notify,
 }
 
 fn lock(names: &Mutex<BTreeSet<String>>) -> MutexGuard<'_, BTreeSet<String>> {
@@ -32,6 +33,17 @@ impl Volumes {
     pub(super) fn note_change(&self, name: &str) {
         lock(&self.tracking.removed).remove(name);
         self.tracking.version.fetch_add(1, Ordering::Release);
+    }
+
+    /// A standby copy beside the volumes has changed. It has no event, because Docker's clients cannot see it.
+    pub fn note_standby_change(&self) {
+        self.tracking.version.fetch_add(1, Ordering::Release);
+        self.tracking.standbys.notify_one();
+    }
+
+    /// Waits for [`Volumes::note_standby_change`]. For one waiter.
+    pub async fn standby_changed(&self) {
+        self.tracking.standbys.notified().await;
     }
 
     /// Sets the volumes that are needed although no container may have them.

@@ -21,11 +21,12 @@ mod usage;
 
 use crate::events::{Events, Happening, Teller, VolumeEvent};
 use crate::snapshot::removal::remove_tree;
+pub use claims::AloneClaim;
 use claims::Claims;
-pub(crate) use claims::{AloneClaim, ReadClaim};
+pub(crate) use claims::ReadClaim;
 pub use data::Origin;
 pub use data::VolumeDataError;
-pub(crate) use data::verify;
+pub(crate) use data::{verify, write_archive};
 use inventory::Tracking;
 use mounted::Mounts;
 pub use options::OptionsError;
@@ -206,7 +207,17 @@ pub struct Volumes {
     teller: Teller,
 }
 
-fn check(name: &str) -> Result<(), VolumeError> {
+/// Whether an entry of a volume's directory belongs to its data.
+#[must_use]
+pub fn is_data(name: &[u8]) -> bool {
+    name == b"_data" || name == SHIPPED.as_bytes()
+}
+
+/// Checks the name of a volume.
+///
+/// # Errors
+/// It is invalid.
+pub fn check_name(name: &str) -> Result<(), VolumeError> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-');
     let starts = name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
     if starts && name.len() <= 200 && name.bytes().all(plain) {
@@ -266,7 +277,7 @@ impl Volumes {
         labels: &BTreeMap<String, String>,
         owner: Option<&str>,
     ) -> Result<PathBuf, VolumeError> {
-        check(name)?;
+        check_name(name)?;
         self.make(name, labels, &BTreeMap::new(), owner)
     }
 
@@ -280,7 +291,7 @@ impl Volumes {
         description: &VolumeDescription,
         owner: Option<&str>,
     ) -> Result<PathBuf, VolumeError> {
-        check(name)?;
+        check_name(name)?;
         description.check(name)?;
         self.make(name, &description.labels, &description.options, owner)
     }
@@ -338,7 +349,7 @@ impl Volumes {
         labels: &BTreeMap<String, String>,
         options: &BTreeMap<String, String>,
     ) -> Result<(), VolumeError> {
-        check(name)?;
+        check_name(name)?;
         options::parse(options).map_err(|source| VolumeError::Options { name: name.to_owned(), source })?;
         match self.inspect(name) {
             Ok(present) if present.options == *options => return Ok(()),
@@ -373,6 +384,20 @@ impl Volumes {
     /// The disk refuses.
     pub fn scratch(&self) -> io::Result<fs::File> {
         tempfile::tempfile_in(&self.root)
+    }
+
+    /// A directory on the disk of the volumes that only root can enter. After a crash the next start removes it.
+    ///
+    /// # Errors
+    /// The disk refuses.
+    pub fn scratch_directory(&self) -> io::Result<tempfile::TempDir> {
+        tempfile::Builder::new().prefix(NEW).permissions(fs::Permissions::from_mode(0o700)).tempdir_in(&self.root)
+    }
+
+    /// The directory of all volumes.
+    #[must_use]
+    pub fn root(&self) -> &Path {
+        &self.root
     }
 
     /// Reads the volume until a container starts with it. None: its data is replaced or moved now.
@@ -450,9 +475,15 @@ impl Volumes {
     /// # Errors
     /// When there is none or its record cannot be read.
     pub fn inspect(&self, name: &str) -> Result<Volume, VolumeError> {
-        check(name)?;
-        let read =
-            || -> io::Result<Volume> { Ok(serde_json::from_slice(&fs::read(self.root.join(name).join(RECORD))?)?) };
+        check_name(name)?;
+        let read = || -> io::Result<Volume> {
+            let volume: Volume = serde_json::from_slice(&fs::read(self.root.join(name).join(RECORD))?)?;
+            // A record without its data is no volume. Other storage is not asked, because it may hang.
+            if volume.options.is_empty() {
+                fs::metadata(self.root.join(name).join("_data"))?;
+            }
+            Ok(volume)
+        };
         // The data that a restore has replaced keeps its record under another name.
         read().map(|volume| Volume { name: name.to_owned(), ..volume }).map_err(|source| match source.kind() {
             io::ErrorKind::NotFound => VolumeError::Missing { name: name.to_owned() },
@@ -473,7 +504,7 @@ impl Volumes {
     /// # Errors
     /// The name is invalid.
     pub fn shipped_paths(&self, name: &str) -> Result<(PathBuf, PathBuf), VolumeError> {
-        check(name).map(|()| (self.root.join(name).join("_data"), self.root.join(name).join(SHIPPED)))
+        check_name(name).map(|()| (self.root.join(name).join("_data"), self.root.join(name).join(SHIPPED)))
     }
 
     /// All volumes, by name. One whose record cannot be read is left out.
@@ -508,7 +539,7 @@ impl Volumes {
     }
 
     fn delete(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
-        check(name)?;
+        check_name(name)?;
         if !users.is_empty() {
             return Err(VolumeError::InUse { name: name.to_owned(), containers: users });
         }
@@ -563,6 +594,11 @@ mod tests {
         volumes.ensure("old", &labels, None).unwrap();
         assert!(volumes.data("old").unwrap().join("kept").exists(), "data without a record gets one");
         assert_eq!(fs::read_dir(place.path().join("volumes")).unwrap().count(), 1);
+        let id = volumes.inspect("old").unwrap().id();
+        fs::remove_dir_all(volumes.data("old").unwrap()).unwrap();
+        assert!(volumes.list().is_empty(), "a record without data is no volume");
+        volumes.ensure("old", &labels, None).unwrap();
+        assert_ne!(volumes.inspect("old").unwrap().id(), id);
         for bad in ["", "..", "a/b", "/etc", "-x"] {
             assert!(matches!(volumes.ensure(bad, &labels, None), Err(VolumeError::Name { .. })), "{bad}");
         }

@@ -142,5 +142,7 @@ fn forget_node(state: &mut State, id: NodeId) {
     networks::settle_all_hosts(state);
     state.generations.remove(&id);
     state.inventories.remove(&id);
+    state.standbys.remove(&id);
+    state.cluster_backups.remove(&id);
     reconciliation::dismiss(state, id);
 }

@@ -278,7 +278,7 @@ fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Resu
                 return Err(Rejected::UnknownVolume { service: key.clone(), volume: name.clone() });
             };
             let full = volume.name_in_tasks(full_name(volume.name.as_ref(), name));
-            let named = VolumeSpec { name: Some(full), backup: None, ..volume.clone() };
+            let named = VolumeSpec { name: Some(full), backup: None, standby: None, ..volume.clone() };
             volumes.insert(name.clone(), named);
         }
     }

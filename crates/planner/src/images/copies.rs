@@ -102,7 +102,7 @@ pub fn place(
         if keepers.is_empty() || !keepers.iter().all(|node| has(node) && is_up(node)) {
             keepers.extend(stored.holders.iter().filter(|node| state.nodes.contains_key(*node)));
         }
-        // Whether they still have their copies is not known yet.
+        // Whether they can give their copies to others is not known yet.
         keepers.extend(stored.holders.iter().filter(|node| state.is_pending(**node)));
         if !keepers.is_empty() && !keepers.iter().eq(stored.keepers.iter()) {
             changes.insert(digest.clone(), keepers);
@@ -116,6 +116,15 @@ fn share(digest: &Digest, node: NodeId) -> u64 {
     let text = format!("{node}{digest}");
     // FNV-1a: quick, and even enough.
     text.bytes().fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01B3))
+}
+
+/// After a restore the copies may be elsewhere. Each host reports its own at once.
+pub(crate) fn forget_holders(state: &mut State) {
+    for digest in state.images.manifests.keys().cloned().collect::<Vec<_>>() {
+        if let Some(stored) = state.images.manifests.get_mut(&digest) {
+            stored.holders.clear();
+        }
+    }
 }
 
 pub(crate) fn set_keepers(state: &mut State, copies: BTreeMap<Digest, BTreeSet<NodeId>>) -> bool {
@@ -137,9 +146,13 @@ pub(crate) fn set_keepers(state: &mut State, copies: BTreeMap<Digest, BTreeSet<N
     any
 }
 
-/// The manifests that a host shall have copies of.
+/// The manifests that a host shall have copies of. It gives none up before a keeper has it.
 #[must_use]
 pub fn copies_of(state: &State, node: NodeId) -> BTreeMap<Digest, Arc<ManifestSummary>> {
-    let kept = state.images.manifests.iter().filter(|(_, stored)| stored.keepers.contains(&node));
+    let is_kept = |stored: &StoredManifest| {
+        let is_safe = || stored.keepers.iter().any(|keeper| stored.holders.contains(keeper));
+        stored.keepers.contains(&node) || (stored.holders.contains(&node) && !is_safe())
+    };
+    let kept = state.images.manifests.iter().filter(|(_, stored)| is_kept(stored));
     kept.map(|(digest, stored)| (digest.clone(), Arc::clone(&stored.summary))).collect()
 }

@@ -26,6 +26,7 @@ mod properties;
 mod recovery;
 mod relative;
 mod services;
+mod standby;
 mod successors;
 mod swarm_options;
 mod volumes;

@@ -10,7 +10,7 @@ use stack_testkit::specs::{Service, service, stack};
 
 const VOLUME: &str = "shop_rows";
 
-fn with_volumes(db: Service, names: &[&str], volume: &VolumeSpec) -> StackSpec {
+pub fn with_volumes(db: Service, names: &[&str], volume: &VolumeSpec) -> StackSpec {
     let mount = |name: &&str| {
         let source = MountSource::Volume {
             name: Some((*name).to_owned()),
@@ -30,7 +30,7 @@ fn with_volume(db: Service) -> StackSpec {
     with_volumes(db, &["rows"], &VolumeSpec::default())
 }
 
-fn number_of(cluster: &Cluster) -> u64 {
+pub fn number_of(cluster: &Cluster) -> u64 {
     let task = cluster.active("shop/db")[0].clone();
     (1..).find(|number| node(*number) == task.node).expect("a node")
 }
@@ -58,6 +58,25 @@ fn copied(cluster: &Cluster) -> u64 {
         [VolumeStep::Copy(moving)] => moving.generation,
         other => panic!("{other:?}"),
     }
+}
+
+#[test]
+fn a_task_runs_during_the_pre_copy_and_may_be_replaced() {
+    let (mut cluster, from, to) = deployed();
+    cluster.must(change(VolumeChange::MoveWithPreCopy { to: node(to) }));
+    cluster.deploy(with_volume(service("db:2")));
+    cluster.settle_over_time();
+    assert!(cluster.all_run_image("shop/db", "db:2") && number_of(&cluster) == from);
+    let (generation, claimed) = (copied(&cluster), cluster.active("shop/db")[0].revision);
+    assert!(!cluster.must(change(VolumeChange::Arrive { generation })).changed, "a pre-copy does not count");
+    cluster.must(change(VolumeChange::PreCopied { generation }));
+    assert_eq!(next(&cluster), []);
+    cluster.settle_over_time();
+    let generation = copied(&cluster);
+    assert!(generation > claimed, "the copy is newer than the source");
+    cluster.must(change(VolumeChange::Arrive { generation }));
+    cluster.settle_over_time();
+    assert_eq!(number_of(&cluster), to);
 }
 
 #[test]

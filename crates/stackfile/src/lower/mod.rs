@@ -14,6 +14,7 @@ mod limits;
 mod mounts;
 pub(crate) mod read;
 mod service;
+mod standby;
 mod templates;
 
 use std::collections::BTreeMap;
@@ -98,6 +99,7 @@ pub(crate) fn lower(
     crate::relative::mark(&mut spec, mounted_paths);
     advice::advise(&spec, &top, journal);
     backups::advise(&spec, &top, journal);
+    standby::check(&spec, &top, journal);
     Some((spec, contents))
 }
 
@@ -396,6 +398,7 @@ fn volume(fields: &Fields<'_>, journal: &mut Journal) -> VolumeSpec {
         start_empty: service::is_chosen(fields, "x-stack-when-lost", ["wait", "start-empty"], journal),
         per_replica: fields.boolean("x-stack-per-replica", journal).unwrap_or(false),
         backup: backups::backup(fields, journal),
+        standby: standby::standby(fields, journal),
     }
 }
 

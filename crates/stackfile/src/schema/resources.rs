@@ -142,6 +142,22 @@ static VOLUME: Object = Object {
             "Give each replica a volume of its own, `NAME.1`, `NAME.2`, ...; it stays when the replica is scaled away",
         ),
         field("x-stack-backup", Mapping(&BACKUP), Applied, "Back up the volume by a schedule"),
+        field("x-stack-standby", Mapping(&STANDBY), Applied, "Keep a crash-consistent copy on another host"),
+    ],
+};
+
+static STANDBY: Object = Object {
+    noun: "a standby copy",
+    required: &["every"],
+    extensions: true,
+    fields: &[
+        field("every", Shape::Duration, Applied, "Time between two updates of the copy; at least 1s"),
+        field(
+            "max_pause",
+            Shape::Duration,
+            Applied,
+            "An update fails rather than pause containers longer; default 10s",
+        ),
     ],
 };
 

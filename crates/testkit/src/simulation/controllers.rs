@@ -198,6 +198,7 @@ impl World {
             return Ok(());
         }
         self.volumes_move()?;
+        self.images_follow()?;
         let mut nodes = BTreeMap::new();
         for node in self.state.nodes.values() {
             let heard = self.leader.last_heard.get(&node.id);

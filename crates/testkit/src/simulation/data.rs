@@ -1,13 +1,13 @@
 //! The data of volumes. Each start of a container writes a row, and must find all earlier ones. The hosts copy and remove volumes as
 //! the leader tells them to.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use stack_model::inventory::VolumeIdentity;
 use stack_model::spec::{Mount, MountSource, VolumeSpec};
-use stack_model::{AssignedTask, NodeId, StackSpec, TaskId};
+use stack_model::{AssignedTask, Digest, NodeId, StackSpec, TaskId};
 use stack_planner::Command;
-use stack_planner::moves::{VolumeChange, VolumeMove, VolumeStep, steps};
+use stack_planner::moves::{Transfer, VolumeChange, VolumeMove, VolumeStep, steps};
 use stack_planner::volumes::VolumeHome;
 
 use super::world::{Event, World};
@@ -25,6 +25,10 @@ const READ_ONLY: &str = "html";
 pub(super) struct Disks {
     /// All rows that were written to a volume.
     pub(super) rows: BTreeMap<String, u64>,
+    /// The images of the cluster that each host has.
+    pub(super) images: BTreeMap<NodeId, BTreeSet<Digest>>,
+    /// The revision of the last promotion of a volume.
+    pub(super) promotions: BTreeMap<String, u64>,
 }
 
 fn volumes(assigned: &AssignedTask) -> Vec<String> {
@@ -46,7 +50,7 @@ impl World {
         self.hosts.get(&node)?.host.volumes.get(name)
     }
 
-    fn change_volumes(&mut self, node: NodeId, change: impl FnOnce(&mut BTreeMap<String, FakeVolume>)) {
+    pub(super) fn change_volumes(&mut self, node: NodeId, change: impl FnOnce(&mut BTreeMap<String, FakeVolume>)) {
         if let Some(host) = self.hosts.get_mut(&node) {
             change(&mut host.host.volumes);
         }
@@ -97,12 +101,15 @@ impl World {
         };
         let is_moving = self.state.volumes.get(&name).is_some_and(|home| home.moving.is_some());
         if is_moving || together.iter().all(is_free) {
-            let _ = self.commit(Command::ChangeVolume { name, change: VolumeChange::Move { to } })?;
+            // Hosts of an earlier release move without a pre-copy.
+            let change =
+                if self.dice.chance(25) { VolumeChange::Move { to } } else { VolumeChange::MoveWithPreCopy { to } };
+            let _ = self.commit(Command::ChangeVolume { name, change })?;
         }
         Ok(())
     }
 
-    fn runs_with(&self, node: NodeId, volume: &str) -> bool {
+    pub(super) fn runs_with(&self, node: NodeId, volume: &str) -> bool {
         let host = self.hosts.get(&node).filter(|host| host.up);
         host.is_some_and(|host| host.host.running().any(|assigned| volumes(assigned).iter().any(|name| name == volume)))
     }
@@ -122,6 +129,12 @@ impl World {
             let homes = self.state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
             if is_shipped && !homes.contains(&node) && !self.disks.rows.contains_key(&name) {
                 // The promise for shipped files begins with the report of their first write.
+                continue;
+            }
+            let generation = self.volume(node, &name).map_or(0, |volume| volume.identity.generation);
+            if !homes.contains(&node) && self.disks.promotions.get(&name).is_some_and(|promoted| generation < *promoted)
+            {
+                // It was cut off during the promotion, which gave its later writes up.
                 continue;
             }
             let mut others = homes.into_iter().filter(|other| *other != node && self.state.nodes.contains_key(other));
@@ -170,6 +183,19 @@ impl World {
                 continue;
             }
             let change = match step {
+                VolumeStep::Copy(moving) if moving.transfer == Transfer::PreCopy => {
+                    if !self.can_talk(moving.from) || !self.can_talk(moving.to) {
+                        continue;
+                    }
+                    VolumeChange::PreCopied { generation: moving.generation }
+                }
+                VolumeStep::Promote { node, promotion } if self.promote_copy(node, &promotion) => {
+                    VolumeChange::Promoted { generation: promotion.generation }
+                }
+                VolumeStep::SetAside { node, generation } if self.set_aside(node, &name, generation) => {
+                    VolumeChange::SetAside { node, generation }
+                }
+                VolumeStep::Promote { .. } | VolumeStep::SetAside { .. } => continue,
                 VolumeStep::Copy(moving) => match self.copy(&name, &moving) {
                     Some(true) => VolumeChange::Arrive { generation: moving.generation },
                     Some(false) => {
@@ -193,7 +219,7 @@ impl World {
             let command = Box::new(Command::ChangeVolume { name, change });
             self.schedule(delay, Event::ProposalLands { term: self.leader.term, command, late: false });
         }
-        Ok(())
+        self.standbys_follow()
     }
 
     /// Whether the source has the volume. None: a host cannot be reached, or is busy.

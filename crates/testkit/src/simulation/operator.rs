@@ -1,6 +1,7 @@
-//! An operator who works with data: edits of the stack file, moves, prunes, drains, and backups and restores of the cluster.
+//! An operator who works with data: edits of the stack file, moves, promotions, prunes, drains, removals, and backups and restores of the cluster.
 
-use stack_model::{Availability, NodeId, ServiceKey};
+use stack_model::spec::StandbySpec;
+use stack_model::{Availability, Milliseconds, NodeId, ServiceKey};
 use stack_planner::moves::VolumeChange;
 use stack_planner::recovery::go_on_without_controllers;
 use stack_planner::{Command, State, inventory};
@@ -24,7 +25,7 @@ impl World {
         self.schedule_soon();
         let nodes: Vec<NodeId> = self.state.nodes.keys().copied().collect();
         let Some(node) = self.dice.pick(&nodes).copied() else { return Ok(()) };
-        match self.dice.below(24) {
+        match self.dice.below(37) {
             0..=4 => self.edit_stack(),
             5..=9 => self.move_volume(),
             10 => self.node_command(node, Some(Availability::Drain)),
@@ -41,6 +42,10 @@ impl World {
                 self.operator.backups.push(self.state.clone());
                 Ok(())
             }
+            21..=26 => self.promote(),
+            27 | 28 => self.remove_images(),
+            29..=31 => self.retire(node),
+            32 | 33 => self.rejoin(),
             _ => self.restore(),
         }
     }
@@ -71,6 +76,17 @@ impl World {
         }
         if self.dice.chance(20) {
             spec.services.remove(&name("ring"));
+        }
+        if let Some(digest) = self.push_image()? {
+            spec.services.insert(
+                name("app"),
+                specs::service("app").with(|spec| spec.container.image.digest = Some(digest)).spec(),
+            );
+        }
+        for volume in ["rows", "part"] {
+            let interval = Milliseconds::from_seconds(1);
+            let standby = self.dice.chance(85).then_some(StandbySpec { every: interval, max_pause: interval });
+            spec.volumes.entry(volume.to_owned()).or_default().standby = standby;
         }
         let spec = Box::new(spec);
         self.commit(Command::PutStack { spec, expected_revision: None, contents: Default::default() }).map(drop)
@@ -106,13 +122,38 @@ impl World {
         }
     }
 
+    /// `stack node rm` without `--force`, and the host's disk is erased.
+    fn retire(&mut self, node: NodeId) -> Result<(), String> {
+        let has_last_copy = stack_planner::removal::loss(&self.state, node) != Default::default();
+        // The first host is the one that restores backups.
+        if has_last_copy
+            || node == NodeId::from_bits(1)
+            || self.commit(Command::RemoveNode { id: node, force: false })?.is_err()
+        {
+            return Ok(());
+        }
+        self.summary.retired += 1;
+        let is_deployed = |name: &String| {
+            stack_planner::volumes::services(&self.state, name).any(|(_, service, _)| !service.removing)
+        };
+        let mut needed = self.disks.rows.clone();
+        needed.retain(|name, _| is_deployed(name));
+        self.forget_data(node);
+        self.disks.rows.extend(needed);
+        self.drop_images(node, &Default::default())
+    }
+
     /// All controllers are lost, and one gets any of the backups.
     fn restore(&mut self) -> Result<(), String> {
         let Some(mut state) = self.dice.pick(&self.operator.backups).cloned() else { return Ok(()) };
         self.tell(|_| format!("operator: restores the backup of revision {}", state.revision));
         self.summary.restores += 1;
+        // No state can wait for a host that joined after it. docs/recovery.md says so.
+        for (_, host) in self.hosts.iter().filter(|(node, _)| !state.nodes.contains_key(*node)) {
+            self.disks.rows.retain(|name, _| !host.host.volumes.contains_key(name));
+        }
         // Two restores are never within one millisecond, and controllers' clocks differ by less than the time between them.
-        let now = self.leader_clock().max(self.state.time) + stack_model::Milliseconds::from_seconds(1);
+        let now = self.leader_clock().max(self.state.time) + Milliseconds::from_seconds(1);
         go_on_without_controllers(&mut state, now, None);
         self.state = state;
         self.change_leader(50);
@@ -123,6 +164,9 @@ impl World {
     /// Follows the hints of tasks that wait for the results of the operator's own commands.
     pub(super) fn follow_hints(&mut self) -> Result<(), String> {
         self.give_up_lost_volumes()?;
+        if self.state.services.keys().any(|key| self.state.is_placeholder(key)) {
+            self.deploy_data()?;
+        }
         // One of two volumes was moved while no service had both.
         let [name, other] = ["rows", "log"].map(|volume| format!("{STACK}_{volume}"));
         let holder = |name: &String| inventory::holders(&self.state, name).first().copied();

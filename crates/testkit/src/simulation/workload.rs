@@ -144,7 +144,7 @@ impl World {
         Ok(())
     }
 
-    fn rejoin(&mut self) -> Result<(), String> {
+    pub(super) fn rejoin(&mut self) -> Result<(), String> {
         let gone: Vec<NodeId> =
             self.hosts.keys().filter(|node| !self.state.nodes.contains_key(*node)).copied().collect();
         for node in gone {

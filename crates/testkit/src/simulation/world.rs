@@ -90,6 +90,10 @@ pub struct Summary {
     pub steps: u64,
     /// Restores of the cluster from a backup.
     pub restores: u64,
+    /// Promotions of standby copies.
+    pub promotions: u64,
+    /// Hosts that were removed without `--force`.
+    pub retired: u64,
     /// Faults that happened.
     pub faults: u64,
     /// Changes of plans that no longer fitted when they were committed.

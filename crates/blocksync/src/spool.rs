@@ -1,0 +1,84 @@
+//! Keeps the changes of a pause on the local disk, so that the writers do not wait for the network.
+
+use std::fs::File;
+use std::io::{BufWriter, Read as _, Seek as _, Write};
+use std::path::{Path, PathBuf};
+
+use rustix::fs::ioctl_ficlone;
+
+use crate::SyncError;
+use crate::change::{Change, Cloned, Encoder, Sink};
+use crate::index::Index;
+use crate::scan::Content;
+
+/// A smaller file is read as quickly as it is cloned.
+const MIN_CLONE_BYTES: u64 = 1 << 20;
+/// Each costs a file descriptor.
+const MAX_CLONES: usize = 512;
+
+struct Reflink {
+    /// Its blocks belong at this position of the frames.
+    position: u64,
+    file: File,
+    size: u64,
+    path: Vec<Vec<u8>>,
+}
+
+/// A sink for one pass. Its files have no names, so a crash leaves nothing.
+pub struct Spool {
+    directory: PathBuf,
+    frames: Encoder<BufWriter<File>>,
+    reflinks: Vec<Reflink>,
+}
+
+impl Spool {
+    /// `directory` should be on the file system of the source, for reflinks.
+    ///
+    /// # Errors
+    /// When it takes no file.
+    pub fn new(directory: &Path) -> Result<Self, SyncError> {
+        let file = tempfile::tempfile_in(directory).map_err(|source| SyncError::File {
+            action: "write to",
+            path: directory.to_owned(),
+            source,
+        })?;
+        Ok(Self { directory: directory.to_owned(), frames: Encoder::new(BufWriter::new(file)), reflinks: Vec::new() })
+    }
+
+    /// Sends the pass, and completes its index.
+    ///
+    /// # Errors
+    /// When the disk or `encoder` fails.
+    pub fn send<W: Write>(self, index: &mut Index, encoder: &mut Encoder<W>) -> Result<(), SyncError> {
+        let mut frames =
+            self.frames.into_inner().into_inner().map_err(|error| SyncError::Stream(error.into_error()))?;
+        frames.rewind().map_err(SyncError::Stream)?;
+        let mut sent = 0;
+        for Reflink { position, file, size, path } in self.reflinks {
+            encoder.copy(&mut (&frames).take(position - sent))?;
+            sent = position;
+            let blocks = index.blocks_mut(&path).ok_or(SyncError::Damaged("the index is of another pass"))?;
+            *blocks = Content { file: &file, size, path: &path, is_cancelled: &|| false }.compare(blocks, encoder)?;
+        }
+        encoder.copy(&mut frames)
+    }
+}
+
+impl Sink for Spool {
+    fn put(&mut self, change: Change) -> Result<(), SyncError> {
+        self.frames.put(change).map_err(|error| match error {
+            SyncError::Stream(source) => SyncError::File { action: "write to", path: self.directory.clone(), source },
+            error => error,
+        })
+    }
+
+    fn clone_file(&mut self, source: &File, size: u64, path: &[Vec<u8>]) -> Result<Cloned, SyncError> {
+        if size < MIN_CLONE_BYTES || self.reflinks.len() >= MAX_CLONES {
+            return Ok(Cloned::No);
+        }
+        let clone = tempfile::tempfile_in(&self.directory).ok().filter(|clone| ioctl_ficlone(clone, source).is_ok());
+        let Some(file) = clone else { return Ok(Cloned::No) };
+        self.reflinks.push(Reflink { position: self.frames.written(), file, size, path: path.to_vec() });
+        Ok(Cloned::Deferred)
+    }
+}

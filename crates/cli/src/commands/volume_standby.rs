@@ -1,0 +1,91 @@
+//! `stack volume promote`, and the texts about standby copies.
+
+use stack_api::standby::{PromoteRequest, PromotedView, StandbyView};
+use stack_api::views::VolumeView;
+use stack_api::{Client, routes};
+use stack_model::Timestamp;
+
+use crate::commands::volume_data::LOOK;
+use crate::failure::{ExitCode, Failure};
+use crate::output;
+use crate::request::QUICK;
+
+/// Pure. The column of `stack volume ls`.
+pub fn column(standby: Option<&StandbyView>, now: Timestamp) -> String {
+    let Some(standby) = standby else { return "-".to_owned() };
+    let copy = match (&standby.node, standby.taken_at) {
+        _ if standby.promoting => "being promoted".to_owned(),
+        (Some(node), Some(taken_at)) => format!("{node}, {} old", output::ago(taken_at, now)),
+        _ => "none yet".to_owned(),
+    };
+    standby.problem.as_ref().map_or_else(|| copy.clone(), |problem| format!("{copy}: {problem}"))
+}
+
+fn utc(time: Timestamp) -> String {
+    let parsed = i64::try_from(time.0).ok().and_then(|time| jiff::Timestamp::from_millisecond(time).ok());
+    parsed.map_or_else(|| time.0.to_string(), |time| time.strftime("%Y-%m-%d %H:%M:%S UTC").to_string())
+}
+
+/// Pure. The window of lost writes.
+fn loss(promoted: &PromotedView) -> String {
+    let from = utc(promoted.taken_at);
+    match (&promoted.former_node, promoted.down_since) {
+        (Some(node), Some(down)) => format!(
+            "writes after {from} may be lost: {} until {node} was declared down, and any that it has made since",
+            down.since(promoted.taken_at)
+        ),
+        _ => format!("writes after {from} may be lost"),
+    }
+}
+
+/// Returns when the host of the copy has made it the volume.
+pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Result<ExitCode, Failure> {
+    let request = PromoteRequest { node };
+    let promoted: PromotedView =
+        client.call(routes::PROMOTE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?;
+    output::story(&loss(&promoted));
+    loop {
+        let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;
+        let Some(volume) =
+            volumes.into_iter().find(|volume| volume.name == name && volume.nodes == [promoted.node.as_str()])
+        else {
+            return Err(Failure::new(ExitCode::NotConverged, format!("another command has changed volume `{name}`")));
+        };
+        match volume.standby.filter(|standby| standby.promoting) {
+            None => break,
+            Some(StandbyView { problem: Some(problem), .. }) => {
+                let failure = Failure::new(ExitCode::NotConverged, format!("{name} is not promoted yet: {problem}"));
+                return Err(failure.with_hint("the cluster tries again; `stack volume ls` shows the result"));
+            }
+            Some(_) => output::status(&format!("{name}: waiting for {}", promoted.node)),
+        }
+        tokio::time::sleep(LOOK).await;
+    }
+    for volume in &promoted.volumes {
+        output::story(&format!("{volume} is on {}; its tasks start there", promoted.node));
+    }
+    if let Some(former) = promoted.former_node.filter(|_| promoted.down_since.is_some()) {
+        output::story(&format!(
+            "if {former} returns, it keeps its data as {name}.superseded-TIME until `stack volume prune`"
+        ));
+    }
+    Ok(ExitCode::Done)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_age_of_a_copy_and_the_window_of_lost_writes_are_stated() {
+        let (node, taken_at) = ("b".to_owned(), Timestamp(60_000));
+        let problem = Some("a is down".to_owned());
+        let view = StandbyView { node: Some(node.clone()), taken_at: Some(taken_at), problem, promoting: false };
+        assert_eq!(column(Some(&view), Timestamp(102_000)), "b, 42s old: a is down");
+        let (former_node, down_since) = (Some("a".to_owned()), Some(Timestamp(95_000)));
+        assert_eq!(
+            loss(&PromotedView { volumes: Vec::new(), node, taken_at, former_node, down_since }),
+            "writes after 1970-01-01 00:01:00 UTC may be lost: 35s until a was declared down, and any that it has made since"
+        );
+    }
+}

@@ -1,0 +1,151 @@
+//! Updates and ends standby copies as the state says. The hosts report the results.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use stack_api::standby::{OfferRoundRequest, ReceiveRoundRequest, ReleaseStandbyRequest, RoundMode};
+use stack_api::{ErrorBody, routes};
+use stack_model::{Milliseconds, NodeId};
+use stack_planner::moves::VolumeChange;
+use stack_planner::standby::{Group, StandbyStep, steps};
+use stack_planner::{Command, State, inventory};
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::Control;
+use super::moves::find;
+
+/// The steps are not computed for each change of the state.
+const DEBOUNCE: Duration = Duration::from_millis(500);
+/// The steps also depend on the time.
+const MAX_IDLE: Duration = Duration::from_secs(10);
+/// Between two rounds. It doubles with each failure.
+const MIN_GAP: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_secs(600);
+/// One round fails whenever a container starts or ends during its pause.
+const FAILURES_UNTIL_PROBLEM: u32 = 2;
+
+/// One update of a copy.
+pub(super) struct Round<'a> {
+    /// The first one names the copy.
+    pub volumes: &'a BTreeSet<String>,
+    pub from: NodeId,
+    pub to: NodeId,
+    pub mode: RoundMode,
+    /// Until the next one.
+    pub interval: Milliseconds,
+    /// See [`ReceiveRoundRequest::generation`].
+    pub generation: Option<u64>,
+}
+
+fn backoff(failures: u32) -> Duration {
+    (MIN_GAP * 2_u32.pow(failures.min(16))).min(MAX_BACKOFF)
+}
+
+impl Control {
+    /// A step that is not wanted any more is cancelled.
+    pub(super) async fn keep_standbys(self) {
+        let mut states = self.inner.store.watch();
+        let mut running: JoinSet<()> = JoinSet::new();
+        let mut begun: Vec<(StandbyStep, AbortHandle)> = Vec::new();
+        loop {
+            let state = Arc::clone(&states.borrow_and_update());
+            let wanted = steps(&state, self.inner.store.time());
+            begun.extract_if(.., |(step, _)| !wanted.contains(step)).for_each(|(_, task)| task.abort());
+            while running.try_join_next().is_some() {}
+            for step in wanted {
+                if begun.iter().all(|(other, _)| *other != step) {
+                    begun.push((step.clone(), running.spawn(self.clone().run_standby_step(step))));
+                }
+            }
+            tokio::time::sleep(DEBOUNCE).await;
+            if let Ok(Err(_)) = tokio::time::timeout(MAX_IDLE, states.changed()).await {
+                return;
+            }
+        }
+    }
+
+    async fn run_standby_step(self, step: StandbyStep) {
+        match step {
+            StandbyStep::Update { group, target } => self.update_standby(&group, target).await,
+            StandbyStep::Release { node, name, copy, keep_data } => {
+                let request = ReleaseStandbyRequest { copy, keep_data };
+                for failures in 1.. {
+                    let state = self.inner.store.state();
+                    let Ok(node) = find(&state, node) else { return };
+                    let path = (routes::HOST_STANDBY_RELEASE.path, name.as_str(), "");
+                    let Err(error) = self.ask::<()>(node, http::Method::POST, path, &request).await else { return };
+                    tracing::warn!(copy = name, error = error.message, "a standby copy cannot be released");
+                    tokio::time::sleep(backoff(failures)).await;
+                }
+            }
+        }
+    }
+
+    async fn update_standby(&self, group: &Group, to: NodeId) {
+        let (state, every) = (self.inner.store.state(), group.spec.every.to_duration());
+        let is_recent = |name: &String| {
+            let found = stack_planner::standby::copies(&state, name).find(|found| found.node == to)?;
+            every.checked_sub(self.inner.store.time().since(found.taken_at).to_duration())
+        };
+        // A new leader continues the interval.
+        let mut wait = group.volumes.iter().map(is_recent).min().flatten().unwrap_or_default();
+        let (volumes, from, interval) = (&group.volumes, group.source, group.spec.every);
+        let mode = RoundMode::Paused { max_pause: group.spec.max_pause };
+        let mut failures = 0;
+        loop {
+            // A copy that has vanished does not wait for its interval.
+            let (mut states, has_copy) =
+                (self.inner.store.watch(), |state: &Arc<State>| group.copy_on(state, to).is_some());
+            let vanished = async {
+                if failures > 0
+                    || states.wait_for(has_copy).await.is_err()
+                    || states.wait_for(|state| !has_copy(state)).await.is_err()
+                {
+                    std::future::pending::<()>().await;
+                }
+            };
+            let _ = tokio::time::timeout(wait, vanished).await;
+            let start = Instant::now();
+            match self.round(Round { volumes, from, to, mode, interval, generation: None }).await {
+                Ok(()) => {
+                    (failures, wait) = (0, every.saturating_sub(start.elapsed()).max(MIN_GAP));
+                    self.note_standby_problem(&group.name, None).await;
+                }
+                Err(error) => {
+                    failures += 1;
+                    tracing::warn!(copy = group.name, error = error.message, failures, "a standby round failed");
+                    wait = backoff(failures);
+                    if failures >= FAILURES_UNTIL_PROBLEM {
+                        // Each attempt may pause the service.
+                        wait = wait.max(every.min(MAX_BACKOFF));
+                        self.note_standby_problem(&group.name, Some(error.message)).await;
+                    }
+                }
+            }
+        }
+    }
+
+    pub(super) async fn note_standby_problem(&self, volume: &str, problem: Option<String>) {
+        if self.inner.store.state().volumes.get(volume).is_some_and(|home| home.standby_problem != problem) {
+            let command = Command::ChangeVolume { name: volume.to_owned(), change: VolumeChange::Standby { problem } };
+            if let Err(error) = self.inner.store.propose(&command).await {
+                tracing::debug!(%error, "the result of a standby round is not recorded");
+            }
+        }
+    }
+
+    /// The source offers its changes, and the target fetches them.
+    pub(super) async fn round(&self, round: Round<'_>) -> Result<(), ErrorBody> {
+        let Round { volumes, from, to, mode, interval, generation } = round;
+        let (state, name) = (self.inner.store.state(), volumes.first().map_or("", String::as_str));
+        let (source, target) = (find(&state, from)?, find(&state, to)?);
+        let taken_at = (mode != RoundMode::Live).then(|| self.inner.store.time());
+        let expected = volumes.iter().map(|name| (name.clone(), inventory::expected(&state, name, from))).collect();
+        let round = rand::random();
+        let request = OfferRoundRequest { to, round, mode, expected, interval };
+        let offer = self.ask(source, http::Method::POST, (routes::HOST_STANDBY_OFFER.path, name, ""), &request).await?;
+        let request = ReceiveRoundRequest { from, address: source.address, round, offer, taken_at, generation };
+        self.ask(target, http::Method::POST, (routes::HOST_STANDBY_RECEIVE.path, name, ""), &request).await
+    }
+}

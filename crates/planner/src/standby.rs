@@ -1,0 +1,358 @@
+//! Pure. Standby copies: where they belong, what becomes of the others, and their promotion.
+//!
+//! The state has no record of a copy besides the report of its host. A complete copy is deleted only while its volumes are on a host
+//! that is up.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+use stack_model::inventory::{StandbyCopy, VolumeIdentity};
+use stack_model::node::COPIES_BLOCKS;
+use stack_model::spec::{StandbySpec, VolumeSpec};
+use stack_model::{Availability, Digest, Milliseconds, Node, NodeId, Readiness, Timestamp};
+
+use crate::moves::{self, VolumeChange, node_name};
+use crate::rejected::Rejected;
+use crate::state::{RETURN, State};
+use crate::{inventory, reconciliation, schedule, volumes};
+
+/// A copy is overdue when it is this much older than three intervals.
+const GRACE: Milliseconds = Milliseconds::from_seconds(60);
+
+/// A promotion that the host of the copy has not carried out yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Promotion {
+    /// The name of the copy.
+    pub copy: String,
+    /// The revision of the command. The volumes get it.
+    pub generation: u64,
+}
+
+/// The volumes that are copied at one moment, because their tasks need them together.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Group {
+    /// The first of the volumes. It names the copy.
+    pub name: String,
+    /// Their full names.
+    pub volumes: BTreeSet<String>,
+    /// The node that has them.
+    pub source: NodeId,
+    /// The strictest of their settings.
+    pub spec: StandbySpec,
+}
+
+/// A complete copy of a volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Found<'a> {
+    /// Its host.
+    pub node: NodeId,
+    /// Its name.
+    pub name: &'a str,
+    /// It has every write before this time.
+    pub taken_at: Timestamp,
+    /// As reported.
+    pub copy: &'a StandbyCopy,
+}
+
+/// Work for the leader. It lasts as long as the state asks for it.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum StandbyStep {
+    /// Update a copy by its interval.
+    Update {
+        /// The volumes.
+        group: Group,
+        /// The host of the copy.
+        target: NodeId,
+    },
+    /// End a copy that is not wanted.
+    Release {
+        /// Its host.
+        node: NodeId,
+        /// Its name.
+        name: String,
+        /// As reported. The host keeps one that has changed since.
+        copy: StandbyCopy,
+        /// It may be the last copy of its data, and becomes ordinary volumes.
+        keep_data: bool,
+    },
+}
+
+fn is_copied(volume: &VolumeSpec) -> bool {
+    !volume.start_empty && !volume.driver_options.contains_key("device")
+}
+
+/// The volumes with `x-stack-standby` that have a record.
+fn wanted(state: &State) -> BTreeMap<&str, StandbySpec> {
+    let mut wanted = BTreeMap::new();
+    for (key, service) in &state.services {
+        let Some(stack) = state.stacks.get(&key.stack) else { continue };
+        for (key, volume) in service.task_spec.volumes.iter().filter(|(_, volume)| is_copied(volume)) {
+            let Some(spec) = stack.spec.volumes.get(key).and_then(|volume| volume.standby) else { continue };
+            let recorded = inventory::of_volume(&state.volumes, volume).filter(|_| !service.removing);
+            wanted.extend(recorded.map(|(name, _)| (name.as_str(), spec)));
+        }
+    }
+    wanted
+}
+
+fn only_node(state: &State, name: &str) -> Option<NodeId> {
+    let nodes: Vec<NodeId> =
+        state.volumes.get(name)?.nodes().into_iter().filter(|node| state.nodes.contains_key(node)).collect();
+    nodes.first().copied().filter(|_| nodes.len() == 1)
+}
+
+/// Unlike [`moves::together`] it does not depend on the number of replicas, so scaling to 0 keeps the copy.
+fn with_siblings(state: &State, name: &str, source: NodeId) -> BTreeSet<String> {
+    let (mut all, mut new) = (BTreeSet::from([name.to_owned()]), vec![name.to_owned()]);
+    while let Some(next) = new.pop() {
+        for (_, service, slot) in volumes::services(state, &next) {
+            let copied = service.task_spec.volumes.values().filter(|volume| is_copied(volume));
+            for sibling in copied.filter_map(|volume| volume.name_for(slot)) {
+                if only_node(state, &sibling) == Some(source) && all.insert(sibling.to_string()) {
+                    new.push(sibling.into_owned());
+                }
+            }
+        }
+    }
+    all
+}
+
+/// All volumes that shall have a standby copy, and can.
+#[must_use]
+pub fn groups(state: &State) -> Vec<Group> {
+    let mut groups: BTreeMap<String, Group> = BTreeMap::new();
+    for (name, spec) in wanted(state) {
+        let Some(source) = only_node(state, name) else { continue };
+        let volumes = with_siblings(state, name, source);
+        let name = volumes.first().cloned().unwrap_or_default();
+        let group = groups.entry(name.clone()).or_insert(Group { name, volumes: BTreeSet::new(), source, spec });
+        group.volumes.extend(volumes);
+        group.spec.every = group.spec.every.min(spec.every);
+        group.spec.max_pause = group.spec.max_pause.min(spec.max_pause);
+    }
+    groups.into_values().collect()
+}
+
+/// A volume of the same name with another id has other data.
+fn is_of_record(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
+    state.volumes.get(name).is_some_and(|home| {
+        home.identities.get(&home.last).is_none_or(|expected| expected.id.is_none() || expected.id == copied.id)
+    })
+}
+
+/// The complete copies of a volume.
+pub fn copies<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = Found<'a>> {
+    let all = state.standbys.iter().flat_map(|(node, copies)| copies.iter().map(move |copy| (*node, copy)));
+    all.filter_map(move |(node, (name, copy))| {
+        copy.volumes.get(volume).filter(|copied| is_of_record(state, volume, copied))?;
+        Some(Found { node, name, taken_at: copy.taken_at?, copy })
+    })
+}
+
+/// The newest complete copy on a host that is up, or else on another one.
+#[must_use]
+pub fn newest<'a>(state: &'a State, volume: &'a str) -> Option<Found<'a>> {
+    copies(state, volume).max_by_key(|found| (state.is_up(found.node), found.taken_at))
+}
+
+impl Group {
+    /// The copy that a node has reported.
+    #[must_use]
+    pub fn copy_on<'a>(&self, state: &'a State, node: NodeId) -> Option<&'a StandbyCopy> {
+        state.standbys.get(&node)?.get(&self.name)
+    }
+
+    /// The host for the copy. It stays the same as long as it is usable, also during a reboot.
+    ///
+    /// # Errors
+    /// The reason, for people, why there is none.
+    pub fn target(&self, state: &State, now: Timestamp) -> Result<NodeId, &'static str> {
+        let knows = |node: &Node| node.description.protocol >= COPIES_BLOCKS;
+        if !state.controllers_know(COPIES_BLOCKS) || !state.nodes.get(&self.source).is_some_and(knows) {
+            return Err("its host or a controller has an earlier release");
+        }
+        let services: Vec<_> = self.volumes.iter().flat_map(|name| volumes::services(state, name)).collect();
+        let is_usable = |node: &&Node| {
+            let is_available = match (self.copy_on(state, node.id), node.readiness) {
+                (None, _) => state.is_up(node.id) && node.availability == Availability::Active,
+                (Some(_), Readiness::Ready) => node.availability != Availability::Drain,
+                (Some(_), Readiness::Down) => now < node.readiness_since + RETURN,
+            };
+            let may_run = || services.iter().all(|(_, service, _)| schedule::matches_constraints(node, &service.spec));
+            node.id != self.source && knows(node) && is_available && may_run()
+        };
+        // The hash spreads the groups over the hosts, and does not change while a first round begins.
+        let rank = |node: &&Node| {
+            let taken_at = self.copy_on(state, node.id).map(|copy| copy.taken_at);
+            (taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
+        };
+        let best = state.nodes.values().filter(is_usable).max_by_key(rank);
+        best.map(|node| node.id).ok_or("no other host is active and matches the placement constraints of its services")
+    }
+
+    /// Why the copy is not as it should be, for people.
+    #[must_use]
+    pub fn problem(&self, state: &State, now: Timestamp) -> Option<String> {
+        let target = match self.target(state, now) {
+            Ok(target) => target,
+            Err(reason) => return Some(reason.to_owned()),
+        };
+        if let Some(down) = [self.source, target].into_iter().find(|node| !state.is_up(*node)) {
+            return Some(format!("{} is down", node_name(state, down)));
+        }
+        state.volumes.get(&self.name).and_then(|home| home.standby_problem.clone()).or_else(|| {
+            let age = now.since(self.copy_on(state, target)?.taken_at?);
+            let limit = Milliseconds(self.spec.every.0.saturating_mul(3).saturating_add(GRACE.0));
+            (age > limit).then(|| format!("it is {age} old, and should be updated every {}", self.spec.every))
+        })
+    }
+}
+
+/// Each volume that shall have a standby copy, with its problem.
+#[must_use]
+pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
+    let unusable = |name: &str| match state.volumes.get(name).map_or(0, |home| home.nodes().len()) {
+        1 => "its host has left the cluster",
+        _ => "its replicas have different data on several hosts: use `x-stack-per-replica`",
+    };
+    let mut status: BTreeMap<_, _> =
+        wanted(state).into_keys().map(|name| (name.to_owned(), Some(unusable(name).to_owned()))).collect();
+    for group in groups(state) {
+        let problem = group.problem(state, now);
+        status.extend(group.volumes.into_iter().map(|name| (name, problem.clone())));
+    }
+    status
+}
+
+/// Whether a host that is up has the data of a volume.
+fn is_available(state: &State, name: &str) -> bool {
+    state.volumes.get(name).is_some_and(|home| {
+        state.is_up(home.last) && home.promotion.is_none() && !inventory::is_missing(state, name, home.last)
+    })
+}
+
+/// The work for all copies.
+#[must_use]
+pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
+    // The records may be older than the copies.
+    if reconciliation::awaited_hosts(state).is_some() {
+        return Vec::new();
+    }
+    let with_target = |group: Group| {
+        let target = group.target(state, now).ok();
+        (group, target)
+    };
+    let groups: Vec<(Group, Option<NodeId>)> = groups(state).into_iter().map(with_target).collect();
+    let is_moving = |name: &str| state.volumes.get(name).is_some_and(|home| home.moving.is_some());
+    let mut steps = Vec::new();
+    for (group, target) in &groups {
+        let is_ready = group.volumes.iter().all(|name| is_available(state, name) && !is_moving(name));
+        if let Some(target) = target.filter(|target| is_ready && state.is_up(*target)) {
+            steps.push(StandbyStep::Update { group: group.clone(), target });
+        }
+    }
+    let is_replaced = |volume: &String| {
+        groups.iter().filter(|(group, _)| group.volumes.contains(volume)).all(|(group, target)| {
+            copies(state, volume).any(|found| Some(found.node) == *target && found.name == group.name)
+        })
+    };
+    for (node, copies) in state.standbys.iter().filter(|(node, _)| state.is_up(**node)) {
+        for (name, copy) in copies {
+            let is_promoted = |volume: &String| state.volumes.get(volume).is_some_and(|home| home.promotion.is_some());
+            let is_target = groups.iter().any(|(group, target)| group.name == *name && *target == Some(*node));
+            if is_target || is_moving(name) || copy.volumes.keys().any(is_promoted) {
+                continue;
+            }
+            let complete = copy.volumes.iter().filter(|_| copy.taken_at.is_some());
+            let (recorded, orphans): (Vec<_>, Vec<_>) = complete.partition(|(name, id)| is_of_record(state, name, id));
+            if recorded.iter().all(|(name, _)| is_available(state, name) && is_replaced(name)) {
+                let keep_data = !orphans.is_empty();
+                steps.push(StandbyStep::Release { node: *node, name: name.clone(), copy: copy.clone(), keep_data });
+            }
+        }
+    }
+    steps
+}
+
+/// The copy that a promotion would take: that of `node`, or the newest.
+///
+/// # Errors
+/// When the volume needs no promotion, or has no usable copy.
+pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> Result<Found<'a>, Rejected> {
+    let refused = |reason: String| Err(Rejected::NoPromotion { volume: name.to_owned(), reason });
+    let Some(home) = state.volumes.get(name) else {
+        return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });
+    };
+    if let Some(hosts) = reconciliation::awaited_hosts(state) {
+        return refused(format!("newer data may be on {hosts}"));
+    }
+    if let Some(up) = home.nodes().into_iter().find(|up| state.is_up(*up) && !inventory::is_missing(state, name, *up)) {
+        let (up, target) = (node_name(state, up), newest(state, name).map(|found| node_name(state, found.node)));
+        let remedy =
+            target.map(|target| format!(" `stack volume move {name} --to {target}` loses none.")).unwrap_or_default();
+        return refused(format!(
+            "{up} is up and has all of its data.{remedy} A lost host counts as down after some seconds"
+        ));
+    }
+    let candidates = copies(state, name).filter(|found| node.is_none_or(|node| found.node == node));
+    let Some(found) = candidates.max_by_key(|found| (state.is_up(found.node), found.taken_at)) else {
+        let place =
+            node.map_or_else(|| "no host has a".to_owned(), |node| format!("{} has no", node_name(state, node)));
+        return refused(format!(
+            "{place} complete standby copy of it. `stack backup restore {name}` restores a backup"
+        ));
+    };
+    let host = node_name(state, found.node);
+    if !state.is_up(found.node) {
+        return refused(format!("its standby copy is on {host}, which is down"));
+    }
+    let mut users = promoted(state, name, &found).into_iter().filter_map(|volume| {
+        let waits = |task: &&stack_model::Task| task.claim.is_some() && task.status.container.is_none();
+        let user = volumes::tasks(state, volume).find(|task| state.is_up(task.node) && !waits(task))?;
+        Some(Rejected::VolumeInUse { volume: volume.to_owned(), service: user.service.clone() })
+    });
+    users.next().map_or(Ok(found), Err)
+}
+
+/// The volumes of a copy that are promoted together with one of them.
+#[must_use]
+pub fn promoted<'a>(state: &State, name: &str, found: &Found<'a>) -> Vec<&'a str> {
+    let node = |name: &str| state.volumes.get(name).map(|home| home.last);
+    let is_lost_too =
+        |(other, id): &(&String, &VolumeIdentity)| node(other) == node(name) && is_of_record(state, other, id);
+    found.copy.volumes.iter().filter(is_lost_too).map(|(name, _)| name.as_str()).collect()
+}
+
+/// The copy of `node` counts from now on.
+pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(), Rejected> {
+    let found = promotable(state, name, Some(node))?;
+    // The command may be repeated before the node has reported its result. Its copy is gone then.
+    let expected = state.volumes.get(name).and_then(|home| home.identities.get(&node));
+    let repeated = expected.filter(|expected| expected.id.is_none() && expected.generation > 0);
+    let (copy, generation) = (found.name.to_owned(), repeated.map_or(state.revision, |expected| expected.generation));
+    let names: Vec<String> = promoted(state, name, &found).into_iter().map(str::to_owned).collect();
+    for name in &names {
+        if let Some(moving) = state.volumes.get(name).and_then(|home| home.moving.as_ref()) {
+            let (generation, reason) = (moving.generation, "a standby copy was promoted".to_owned());
+            moves::change(state, name, VolumeChange::Abandon { generation, reason })?;
+        }
+    }
+    for name in &names {
+        let Some(home) = state.volumes.get_mut(name) else { continue };
+        let former = home.nodes().into_iter().filter(|former| state.nodes.contains_key(former));
+        home.superseded.extend(former.map(|former| (former, generation.saturating_sub(1))));
+        home.settle(node);
+        home.outdated.remove(&node);
+        home.expect_copy(node, generation);
+        home.promotion = Some(Promotion { copy: copy.clone(), generation });
+        home.standby_problem = None;
+    }
+    Ok(())
+}
+
+/// The volumes that one command has promoted, and whose host has not confirmed it.
+#[must_use]
+pub fn of_promotion(state: &State, generation: u64) -> BTreeSet<String> {
+    let pending = state.volumes.iter().filter_map(|(name, home)| Some((name, home.promotion.as_ref()?)));
+    pending.filter(|(_, promotion)| promotion.generation == generation).map(|(name, _)| name.clone()).collect()
+}

@@ -1,0 +1,150 @@
+//! A standby copy outlives its volume, and is promoted only when that is lost.
+
+use std::collections::BTreeMap;
+
+use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
+use stack_model::spec::{StandbySpec, VolumeSpec};
+use stack_model::{Availability, Milliseconds, NodeId, Readiness, Report};
+use stack_planner::Command;
+use stack_planner::moves::{self, VolumeChange, VolumeStep};
+use stack_planner::removal::loss;
+use stack_planner::standby::{StandbyStep, of_promotion, status, steps};
+use stack_testkit::cluster::{Cluster, node};
+use stack_testkit::specs::service;
+
+use crate::moves::{number_of, with_volumes};
+
+const VOLUMES: [&str; 2] = ["shop_log", "shop_rows"];
+
+fn identities(id: &str, generation: u64) -> BTreeMap<String, VolumeIdentity> {
+    VOLUMES.map(|name| (name.to_owned(), VolumeIdentity { id: Some(id.to_owned()), generation })).into()
+}
+
+fn report(cluster: &mut Cluster, node: NodeId, inventory: Inventory) {
+    let generation = cluster.state.generations[&node];
+    let report = Report { node, generation, tasks: BTreeMap::new(), inventory: Some(inventory) };
+    cluster.must(Command::Report { reports: vec![report] });
+}
+
+fn report_copy(cluster: &mut Cluster, node: NodeId) {
+    let copy = StandbyCopy { volumes: identities("first", 1), taken_at: Some(cluster.state.time) };
+    report(cluster, node, Inventory { standbys: [(VOLUMES[0].to_owned(), copy)].into(), ..Inventory::default() });
+}
+
+fn deploy(cluster: &mut Cluster, has_standby: bool) {
+    let mut spec = with_volumes(service("db"), &["log", "rows"], &VolumeSpec::default());
+    let standby = StandbySpec { every: Milliseconds::from_seconds(60), max_pause: Milliseconds::from_seconds(10) };
+    spec.volumes.get_mut("rows").expect("it").standby = has_standby.then_some(standby);
+    cluster.deploy(spec);
+    cluster.settle_over_time();
+}
+
+fn target(cluster: &Cluster) -> Option<NodeId> {
+    steps(&cluster.state, cluster.state.time).into_iter().find_map(|step| match step {
+        StandbyStep::Update { group, target } => {
+            assert!(group.volumes.iter().eq(VOLUMES), "the volumes of a task are copied together");
+            Some(target)
+        }
+        StandbyStep::Release { .. } => None,
+    })
+}
+
+/// The nodes whose copies end, and whether they keep the data.
+fn released(cluster: &Cluster) -> Vec<(NodeId, bool)> {
+    let release = |step| match step {
+        StandbyStep::Release { node, keep_data, .. } => Some((node, keep_data)),
+        StandbyStep::Update { .. } => None,
+    };
+    steps(&cluster.state, cluster.state.time).into_iter().filter_map(release).collect()
+}
+
+/// The numbers of the volume's node and of the node with a complete copy.
+fn protected() -> (Cluster, u64, u64) {
+    let mut cluster = Cluster::of_nodes(3);
+    deploy(&mut cluster, true);
+    let home = number_of(&cluster);
+    report(&mut cluster, node(home), Inventory { volumes: identities("first", 1), ..Inventory::default() });
+    let standby = (1..=3).find(|number| Some(node(*number)) == target(&cluster)).expect("a target");
+    assert_ne!(standby, home);
+    report_copy(&mut cluster, node(standby));
+    (cluster, home, standby)
+}
+
+fn change(change: VolumeChange) -> Command {
+    Command::ChangeVolume { name: VOLUMES[1].to_owned(), change }
+}
+
+#[test]
+fn a_promotion_takes_all_volumes_of_the_task_and_keeps_the_old_data() {
+    let (mut cluster, home, standby) = protected();
+    let promote = || change(VolumeChange::Promote { node: node(standby) });
+    assert!(cluster.apply(promote()).expect_err("refused").to_string().contains("stack volume move"));
+    cluster.set_readiness(home, Readiness::Down);
+    cluster.settle_over_time();
+    assert!(cluster.unplaced("shop/db").contains("stack volume promote"), "{}", cluster.unplaced("shop/db"));
+    let other = cluster.apply(change(VolumeChange::Promote { node: node(6 - home - standby) }));
+    assert!(other.expect_err("refused").to_string().contains("has no complete standby copy"));
+
+    let generation = cluster.must(promote()).revision;
+    report_copy(&mut cluster, node(standby));
+    cluster.must(promote());
+    assert_eq!(of_promotion(&cluster.state, generation).len(), 2, "a repetition asks for nothing new");
+    cluster.settle_over_time();
+    let claim = cluster.active("shop/db")[0].claim.clone().expect("a claim");
+    assert_eq!((number_of(&cluster), claim.expected.len()), (standby, 2));
+    assert!(claim.expected.values().all(|expected| expected.generation == generation), "it waits for the copy");
+    cluster.set_readiness(home, Readiness::Ready);
+    assert!(matches!(moves::steps(&cluster.state).as_slice(), [(_, VolumeStep::Promote { .. })]));
+    assert_eq!(released(&cluster), []);
+    cluster.must(change(VolumeChange::Promoted { generation }));
+    let set_aside = VolumeStep::SetAside { node: node(home), generation: generation - 1 };
+    assert_eq!(moves::steps(&cluster.state), VOLUMES.map(|name| (name.to_owned(), set_aside.clone())));
+}
+
+#[test]
+fn a_copy_is_deleted_only_while_a_host_has_its_volumes() {
+    let (mut cluster, home, standby) = protected();
+    cluster.set_readiness(home, Readiness::Down);
+    deploy(&mut cluster, false);
+    assert_eq!(released(&cluster), []);
+    cluster.set_readiness(home, Readiness::Ready);
+    assert_eq!(released(&cluster), [(node(standby), false)]);
+    report(&mut cluster, node(home), Inventory::default());
+    assert_eq!(released(&cluster), [], "the volumes are missing");
+    cluster.set_readiness(home, Readiness::Down);
+    for name in VOLUMES {
+        cluster.must(Command::ForgetVolume { name: name.to_owned() });
+    }
+    assert_eq!(released(&cluster), [(node(standby), true)]);
+}
+
+#[test]
+fn a_copy_leaves_its_host_after_the_next_one_is_complete() {
+    let (mut cluster, home, standby) = protected();
+    let third = 6 - home - standby;
+    cluster.set_readiness(standby, Readiness::Down);
+    assert_eq!(target(&cluster), None, "a reboot is waited for");
+    assert!(
+        status(&cluster.state, cluster.state.time)[VOLUMES[1]].as_ref().is_some_and(|text| text.contains("is down"))
+    );
+    cluster.pass(600_000);
+    cluster.set_readiness(third, Readiness::Ready);
+    cluster.label(third, "any", "change");
+    assert_eq!(target(&cluster), Some(node(third)));
+
+    cluster.set_readiness(standby, Readiness::Ready);
+    assert_eq!(target(&cluster), Some(node(standby)));
+    cluster.set_availability(standby, Availability::Drain);
+    assert_eq!((target(&cluster), released(&cluster)), (Some(node(third)), vec![]));
+    report_copy(&mut cluster, node(third));
+    assert_eq!(released(&cluster), [(node(standby), false)]);
+}
+
+#[test]
+fn the_removal_of_a_node_counts_what_the_state_has_no_record_of() {
+    let (mut cluster, home, _) = protected();
+    cluster.state.volumes.clear();
+    assert_eq!(loss(&cluster.state, node(home)).volumes, VOLUMES);
+    stack_planner::recovery::go_on_without_controllers(&mut cluster.state, cluster.now, None);
+    assert!(loss(&cluster.state, node(home)).is_unknown);
+}

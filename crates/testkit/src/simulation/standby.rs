@@ -1,0 +1,111 @@
+//! Standby copies. A promotion gives up only the rows that its copy lacks, and no copy is deleted while the volume is lost.
+
+use stack_model::NodeId;
+use stack_planner::Command;
+use stack_planner::moves::VolumeChange;
+use stack_planner::standby::{self, Group, Promotion, StandbyStep};
+
+use super::world::World;
+use crate::fake_host::FakeStandby;
+
+impl World {
+    fn standby(&self, node: NodeId, name: &str) -> Option<&FakeStandby> {
+        self.hosts.get(&node)?.host.standbys.get(name)
+    }
+
+    fn set_standby(&mut self, node: NodeId, name: &str, copy: Option<FakeStandby>) {
+        if let Some(host) = self.hosts.get_mut(&node) {
+            host.host.standbys.remove(name);
+            host.host.standbys.extend(copy.map(|copy| (name.to_owned(), copy)));
+        }
+        self.wake_agent(node, 1);
+    }
+
+    /// The leader makes some of the steps of standby copies.
+    pub(super) fn standbys_follow(&mut self) -> Result<(), String> {
+        for step in standby::steps(&self.state, self.state.time) {
+            if self.dice.chance(60) {
+                continue;
+            }
+            match step {
+                StandbyStep::Update { group, target } => self.update_standby(&group, target),
+                StandbyStep::Release { node, name, copy, keep_data } => {
+                    let found = self.standby(node, &name).filter(|found| found.reported() == copy);
+                    let Some(found) = found.filter(|_| self.can_talk(node)) else { continue };
+                    let is_last = |volume: &&String| {
+                        self.disks.rows.contains_key(*volume)
+                            && self.hosts.keys().all(|node| self.volume(*node, volume).is_none())
+                    };
+                    if let Some(volume) = found.volumes.keys().find(is_last).filter(|_| !keep_data) {
+                        return Err(format!("the last copy of {volume} is deleted on {}", self.name(node)));
+                    }
+                    self.set_standby(node, &name, None);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn update_standby(&mut self, group: &Group, target: NodeId) {
+        let volume = |name: &String| {
+            let expected = stack_planner::inventory::expected(&self.state, name, group.source);
+            let found = self.volume(group.source, name).filter(|found| found.identity.satisfies(&expected))?;
+            Some((name.clone(), found.clone()))
+        };
+        let Some(volumes) = group.volumes.iter().map(volume).collect() else { return };
+        // Rounds without changes would keep the cluster from coming to rest.
+        let is_same = self.standby(target, &group.name).is_some_and(|copy| copy.volumes == volumes);
+        if !is_same && self.can_talk(group.source) && self.can_talk(target) {
+            self.set_standby(target, &group.name, Some(FakeStandby { volumes, taken_at: self.state.time }));
+        }
+    }
+
+    /// The operator promotes a copy of every volume for which that is accepted.
+    pub(super) fn promote(&mut self) -> Result<(), String> {
+        for name in self.state.volumes.keys().cloned().collect::<Vec<_>>() {
+            let Ok(found) = standby::promotable(&self.state, &name, None) else { continue };
+            let (node, copy) = (found.node, self.standby(found.node, found.name).cloned().unwrap_or_default());
+            if self.commit(Command::ChangeVolume { name, change: VolumeChange::Promote { node } })?.is_err() {
+                continue;
+            }
+            self.summary.promotions += 1;
+            for name in standby::of_promotion(&self.state, self.state.revision) {
+                self.disks.promotions.insert(name.clone(), self.state.revision);
+                if let Some(rows) = self.disks.rows.get_mut(&name) {
+                    *rows = copy.volumes.get(&name).map_or(0, |volume| volume.rows).min(*rows);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// False: the host cannot do it now.
+    pub(super) fn promote_copy(&mut self, node: NodeId, promotion: &Promotion) -> bool {
+        let generation = promotion.generation;
+        let mut names = standby::of_promotion(&self.state, generation);
+        names.retain(|name| self.volume(node, name).is_none_or(|volume| volume.identity.generation < generation));
+        let mut copy = self.standby(node, &promotion.copy).cloned().unwrap_or_default().volumes;
+        if !self.can_talk(node) || names.iter().any(|name| !copy.contains_key(name) || self.runs_with(node, name)) {
+            return false;
+        }
+        copy.retain(|name, _| names.contains(name));
+        for (name, mut volume) in copy {
+            volume.identity.generation = generation;
+            self.hosts.get_mut(&node).map(|host| host.host.removed.remove(&name));
+            self.change_volumes(node, |volumes| drop(volumes.insert(name, volume)));
+            self.set_standby(node, &promotion.copy, None);
+        }
+        true
+    }
+
+    /// False: the host cannot do it now.
+    pub(super) fn set_aside(&mut self, node: NodeId, name: &str, until: u64) -> bool {
+        if !self.can_talk(node) || self.runs_with(node, name) {
+            return false;
+        }
+        if self.volume(node, name).is_some_and(|volume| volume.identity.generation <= until) {
+            self.change_volumes(node, |volumes| drop(volumes.remove(name)));
+        }
+        true
+    }
+}
