@@ -16,7 +16,7 @@ BENCH_PACKAGES := dnsmasq-base
 # Root's PATH for the scripts that use unpacked programs.
 CLIENTS_PATH := $(CURDIR)/target/clients/bin:$$PATH
 
-.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks profile fix lint preflight packages test-packages
+.PHONY: all build static install dist test-release demo check test test-full differential bench benchmarks bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes profile fix lint preflight packages test-packages
 
 all: build
 
@@ -87,7 +87,7 @@ differential: test-packages
 		--kind $(KIND) --seeds $(SEEDS) --count $(COUNT) $(OPTIONS)
 
 # Where dockerd is installed, the same work is given to it in the same run.
-bench: bench-hosts bench-images bench-builds bench-swarm bench-networks
+bench: bench-hosts bench-images bench-builds bench-swarm bench-networks bench-volumes
 
 benchmarks: build test-packages
 	@scripts/install-packages $(BENCH_PACKAGES)
@@ -116,6 +116,10 @@ bench-swarm: benchmarks
 bench-networks: benchmarks
 	@$(SUDO) target/release/examples/network_benchmark
 	@$(SUDO) target/release/examples/name_server_benchmark
+
+# Moves, backups and standby copies on ext4 and XFS, beside rsync.
+bench-volumes: build test-packages
+	@$(SUDO) env PATH="$(CURDIR)/target/release:$(CLIENTS_PATH)" scripts/bench-volumes
 
 # Where the time of a start goes.
 profile: benchmarks
