@@ -90,7 +90,6 @@ pub struct Special {
 
 /// Names are those of the directory that was entered last. A pass changes each name at most once, so applying it again after a crash
 /// gives the same result.
-#[expect(missing_docs, reason = "other crates only pass changes on")]
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Change {
     /// Replaces whatever else has the name by a directory.

@@ -18,6 +18,7 @@ use crate::change::{Change, Encoder, Sink, read_pass};
 use crate::index::Index;
 use crate::scan::{Scanner, Writers};
 use crate::{AttributeFilter, SyncError};
+use stack_durable::sync_directory;
 
 const DATA: &str = "data";
 const RECORD: &str = "record";
@@ -43,10 +44,6 @@ fn if_present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         result => result.map(Some),
     }
-}
-
-fn sync_directory(path: &Path) -> io::Result<()> {
-    File::open(path)?.sync_all()
 }
 
 struct Discard;

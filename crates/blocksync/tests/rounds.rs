@@ -1,5 +1,5 @@
 //! A copy equals its source after each round, whatever has changed.
-#![allow(clippy::unwrap_used, missing_docs)]
+#![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, HashMap};
 use std::fs::{self, File};

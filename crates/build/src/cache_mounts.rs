@@ -73,9 +73,7 @@ fn seconds(time: io::Result<SystemTime>) -> u64 {
 
 fn note(path: &Path, id: String) -> io::Result<()> {
     let note = Note { id, bytes: size(path), used_at: seconds(Ok(SystemTime::now())) };
-    let temporary = path.with_extension("new");
-    fs::write(&temporary, serde_json::to_vec(&note)?)?;
-    fs::rename(temporary, path.with_extension(NOTE))
+    stack_durable::write_unsynced(&path.with_extension(NOTE), stack_durable::PUBLIC, &serde_json::to_vec(&note)?)
 }
 
 /// The space of a directory. What is removed meanwhile does not count.

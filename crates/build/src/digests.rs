@@ -3,14 +3,13 @@
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use nix::sys::stat::FileStat;
 use stack_images::pack::FileDigests;
 use stack_oci::Digest;
-use tempfile::NamedTempFile;
 
 /// The first and the last line of a record.
 const FORM: &str = "digests 1";
@@ -89,9 +88,10 @@ impl Digests {
             let _ = writeln!(text, "{inode} {size} {times} {unused} {digest}");
         }
         text.push_str(END);
-        let mut file = NamedTempFile::new_in(path.parent().unwrap_or(path))?;
-        file.write_all(text.as_bytes())?;
-        file.persist(path).map(drop).map_err(|error| error.error)
+        stack_durable::Replacement::concurrent(path, stack_durable::PRIVATE, ".tmp")?
+            .with(text.as_bytes())?
+            .rename()
+            .map(drop)
     }
 }
 

@@ -1,9 +1,8 @@
 //! Contexts: the address of a cluster and a certificate. One file each, with mode 0600 because of the private key.
 
 use std::fs;
-use std::io::Write;
 use std::net::SocketAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -170,16 +169,9 @@ impl Contexts {
             |error: std::io::Error| Failure::new(ExitCode::Failed, format!("cannot write {}: {error}", path.display()));
         let directory = path.parent().unwrap_or(Path::new("."));
         fs::DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(fail)?;
-        let temporary = path.with_extension(format!("new-{}", std::process::id()));
-        let mut file = fs::OpenOptions::new()
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .mode(0o600)
-            .open(&temporary)
-            .map_err(fail)?;
-        file.write_all(text).and_then(|()| file.sync_data()).map_err(fail)?;
-        fs::rename(&temporary, path).map_err(fail)
+        stack_durable::Replacement::concurrent(path, stack_durable::PRIVATE, ".new-")
+            .and_then(|file| file.with(text)?.commit())
+            .map_err(fail)
     }
 
     /// Replaces the addresses of the context that [`choose`](Self::choose) gives, if they are others now.

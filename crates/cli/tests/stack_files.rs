@@ -1,7 +1,7 @@
 //! The verbs that need no cluster, run as a user runs them: which files and variables are read, what is printed, and with
 //! which code the program ends.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::UnixListener;

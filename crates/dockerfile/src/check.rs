@@ -8,7 +8,6 @@ use crate::position::{self, Span};
 
 /// A check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-#[expect(missing_docs, reason = "`description` explains each")]
 pub enum Rule {
     StageNameCasing,
     FromAsCasing,

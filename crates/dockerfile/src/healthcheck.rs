@@ -49,32 +49,8 @@ pub(crate) fn parse(flags: &[String], rest: &str) -> Result<Healthcheck, ParseEr
     Ok(Healthcheck { test, interval, timeout, retries, start_period, start_interval })
 }
 
-/// Reads `1h2m3.5s`, `100ms` or `0`.
-pub(crate) fn parse_duration(text: &str) -> Option<Duration> {
-    if text == "0" {
-        return Some(Duration::ZERO);
-    }
-    let mut rest = text;
-    let mut total = Duration::ZERO;
-    while !rest.is_empty() {
-        let digits = rest.find(|letter: char| !letter.is_ascii_digit() && letter != '.')?;
-        let amount: f64 = rest[..digits].parse().ok()?;
-        rest = &rest[digits..];
-        let unit = rest.find(|letter: char| letter.is_ascii_digit() || letter == '.').unwrap_or(rest.len());
-        let seconds = match &rest[..unit] {
-            "ns" => 1e-9,
-            "us" | "µs" => 1e-6,
-            "ms" => 1e-3,
-            "s" => 1.0,
-            "m" => 60.0,
-            "h" => 3600.0,
-            _ => return None,
-        };
-        total = total.checked_add(Duration::try_from_secs_f64(amount * seconds).ok()?)?;
-        rest = &rest[unit..];
-    }
-    // Configurations of images have nanoseconds in 64 bits.
-    (!text.is_empty() && i64::try_from(total.as_nanos()).is_ok()).then_some(total)
+fn parse_duration(text: &str) -> Option<Duration> {
+    stack_units::duration::parse(text).ok()
 }
 
 /// Writes a duration for the history: `1m30s`.

@@ -87,7 +87,6 @@ pub struct ContainerConfiguration {
 /// A health check. Durations are nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-#[expect(missing_docs, reason = "stack_oci::Healthcheck has the same fields")]
 pub struct HealthConfiguration {
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub test: Vec<String>,

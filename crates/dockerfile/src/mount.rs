@@ -253,7 +253,8 @@ fn set(mount: &mut MountOptions, option: String, value: String) -> Result<(), Mo
         "uid" => mount.uid = Some(number(&value, 10).ok_or_else(|| wrong(option, value, "a number"))?),
         "gid" => mount.gid = Some(number(&value, 10).ok_or_else(|| wrong(option, value, "a number"))?),
         "size" => {
-            mount.size = Some(parse_size(&value).ok_or_else(|| wrong(option, value, "bytes, such as `64m`"))?);
+            mount.size =
+                Some(stack_units::size::binary(&value).map_err(|_| wrong(option, value, "bytes, such as `64m`"))?);
         }
         _ => return Err(unknown(option)),
     }
@@ -280,25 +281,6 @@ fn check(mount: &MountOptions) -> Result<(), MountError> {
         return Err(MountError::SecretWithoutId);
     }
     Ok(())
-}
-
-/// Reads bytes with a binary unit: `64m`, `1GiB`, `1.5g`.
-pub(crate) fn parse_size(text: &str) -> Option<u64> {
-    let lower = text.trim().to_lowercase();
-    let digits = lower.find(|letter: char| !letter.is_ascii_digit() && letter != '.').unwrap_or(lower.len());
-    let amount: f64 = lower[..digits].parse().ok()?;
-    let unit = lower[digits..].trim();
-    let power = match unit.strip_suffix("ib").or(unit.strip_suffix('b')).unwrap_or(unit) {
-        "" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        "t" => 40,
-        _ => return None,
-    };
-    let bytes = amount * (1_u64 << power) as f64;
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "the range is checked")]
-    (0.0..9e18).contains(&bytes).then_some(bytes as u64)
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ pub(crate) fn suggest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) 
         if letters.len().abs_diff(name.len()) > most {
             continue;
         }
-        let distance = distance(&name, &letters);
+        let distance = strsim::osa_distance(&String::from_iter(&name), &String::from_iter(letters));
         if distance <= most && distance < name.len() && best.is_none_or(|(least, _)| distance < least) {
             best = Some((distance, candidate));
         }
@@ -26,26 +26,6 @@ pub(crate) fn suggest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) 
 /// `; did you mean …?`, or nothing.
 pub(crate) fn meant(suggestion: Option<&String>) -> String {
     suggestion.map(|name| format!("; did you mean `{name}`?")).unwrap_or_default()
-}
-
-/// Insertions, removals, replacements and swaps of neighbours.
-fn distance(from: &[char], to: &[char]) -> usize {
-    let width = to.len() + 1;
-    let mut before_last = vec![0; width];
-    let mut last: Vec<usize> = (0..width).collect();
-    for (row, letter) in from.iter().enumerate() {
-        let mut current = vec![row + 1; width];
-        for (column, other) in to.iter().enumerate() {
-            let replaced = last[column] + usize::from(letter != other);
-            let mut least = replaced.min(last[column + 1] + 1).min(current[column] + 1);
-            if row > 0 && column > 0 && *letter == to[column - 1] && from[row - 1] == *other {
-                least = least.min(before_last[column - 1] + 1);
-            }
-            current[column + 1] = least;
-        }
-        before_last = std::mem::replace(&mut last, current);
-    }
-    last[width - 1]
 }
 
 #[cfg(test)]

@@ -1,10 +1,10 @@
 //! Records on disk: one file for each network and container.
 //!
-//! They survive restarts of `stackd`. They are not synced, because the networks themselves do not survive a reboot. An incomplete
-//! file is moved aside with a warning.
+//! Networks and templates are synced, because they are created again after a reboot. The other records describe kernel state that a
+//! reboot removes, and only have to survive a restart of `stackd`. An incomplete file is moved aside with a warning.
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
@@ -13,9 +13,6 @@ use serde::de::DeserializeOwned;
 use super::forwarding::FoundForwarding;
 use super::request::{ContainerRecord, NetworkRecord, NetworkTemplate};
 use stack_faults::crash_point;
-
-/// The extension of a file that is being written.
-const NEW: &str = "new";
 
 /// A record that could not be read or written.
 #[derive(Debug, thiserror::Error)]
@@ -93,7 +90,7 @@ impl Records {
     /// # Errors
     /// When it cannot be written.
     pub fn put_forwarding(&self, found: &FoundForwarding) -> Result<(), RecordError> {
-        write(&self.forwarding, found)
+        write(&self.forwarding, found, Lifetime::UntilReboot)
     }
 
     /// Writes a network's record.
@@ -101,7 +98,7 @@ impl Records {
     /// # Errors
     /// When it cannot be written; the old one is then still there.
     pub fn put_network(&self, network: &NetworkRecord) -> Result<(), RecordError> {
-        write(&self.networks.join(format!("{}.json", network.file())), network)
+        write(&self.networks.join(format!("{}.json", network.file())), network, Lifetime::Persistent)
     }
 
     /// Writes a container's record.
@@ -109,7 +106,7 @@ impl Records {
     /// # Errors
     /// When it cannot be written; the old one is then still there.
     pub fn put_container(&self, container: &ContainerRecord) -> Result<(), RecordError> {
-        write(&self.containers.join(format!("{}.json", container.id)), container)
+        write(&self.containers.join(format!("{}.json", container.id)), container, Lifetime::UntilReboot)
     }
 
     /// Writes settings under a name.
@@ -117,7 +114,7 @@ impl Records {
     /// # Errors
     /// When they cannot be written.
     pub fn put_template(&self, template: &NetworkTemplate) -> Result<(), RecordError> {
-        write(&self.templates.join(format!("{}.json", template.id)), template)
+        write(&self.templates.join(format!("{}.json", template.id)), template, Lifetime::Persistent)
     }
 
     /// Forgets settings. Those that are not there are no error.
@@ -125,7 +122,7 @@ impl Records {
     /// # Errors
     /// When the file cannot be removed.
     pub fn remove_template(&self, template: &NetworkTemplate) -> Result<(), RecordError> {
-        remove(self.templates.join(format!("{}.json", template.id)))
+        remove(self.templates.join(format!("{}.json", template.id)), Lifetime::Persistent)
     }
 
     /// Forgets a network. One that is not there is no error.
@@ -133,7 +130,7 @@ impl Records {
     /// # Errors
     /// When the file cannot be removed.
     pub fn remove_network(&self, network: &NetworkRecord) -> Result<(), RecordError> {
-        remove(self.networks.join(format!("{}.json", network.file())))
+        remove(self.networks.join(format!("{}.json", network.file())), Lifetime::Persistent)
     }
 
     /// Forgets a container. One that is not there is no error.
@@ -141,7 +138,7 @@ impl Records {
     /// # Errors
     /// When the file cannot be removed.
     pub fn remove_container(&self, id: &str) -> Result<(), RecordError> {
-        remove(self.containers.join(format!("{id}.json")))
+        remove(self.containers.join(format!("{id}.json")), Lifetime::UntilReboot)
     }
 }
 
@@ -155,7 +152,7 @@ fn read_all<T: DeserializeOwned>(directory: &Path, warnings: &mut Vec<String>) -
         let path = entry.map_err(failed(directory))?.path();
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => {}
-            Some(NEW) => {
+            Some(stack_durable::TEMPORARY_EXTENSION) => {
                 // Of a process that was killed before it gave the file its name.
                 fs::remove_file(&path).map_err(failed(&path))?;
                 continue;
@@ -179,19 +176,26 @@ fn read_all<T: DeserializeOwned>(directory: &Path, warnings: &mut Vec<String>) -
     Ok(found)
 }
 
-fn write<T: Serialize>(path: &Path, record: &T) -> Result<(), RecordError> {
-    let temporary = path.with_extension(NEW);
+/// Whether a record must survive a power loss.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Lifetime {
+    Persistent,
+    UntilReboot,
+}
+
+fn write<T: Serialize>(path: &Path, record: &T, lifetime: Lifetime) -> Result<(), RecordError> {
     let attempt = || -> io::Result<()> {
-        let mut file = fs::File::create(&temporary)?;
-        file.write_all(&serde_json::to_vec_pretty(record).map_err(io::Error::other)?)?;
+        let file =
+            stack_durable::Replacement::new(path, stack_durable::PUBLIC)?.with(&serde_json::to_vec_pretty(record)?)?;
         crash_point!("network_record.written");
-        fs::rename(&temporary, path)
+        if lifetime == Lifetime::Persistent { file.commit() } else { file.rename().map(drop) }
     };
     attempt().map_err(|source| RecordError { what: "write", path: path.to_owned(), source })
 }
 
-fn remove(path: PathBuf) -> Result<(), RecordError> {
-    match fs::remove_file(&path) {
+fn remove(path: PathBuf, lifetime: Lifetime) -> Result<(), RecordError> {
+    let sync = |()| if lifetime == Lifetime::Persistent { stack_durable::sync_parent(&path) } else { Ok(()) };
+    match fs::remove_file(&path).and_then(sync) {
         Err(source) if source.kind() != io::ErrorKind::NotFound => Err(RecordError { what: "remove", path, source }),
         _ => Ok(()),
     }

@@ -520,9 +520,7 @@ fn ran_out_of_memory(counter: &OomCounter) -> bool {
 
 /// Writes the exit record in place of whatever is there. What is returned is not synced yet.
 pub fn write_record(recorded: &Recorded, record: &ExitRecord) -> io::Result<File> {
-    let temporary = recorded.exit_file.with_extension("partial");
-    let mut file = File::create(&temporary)?;
-    file.write_all(&serde_json::to_vec(record)?)?;
-    fs::rename(&temporary, &recorded.exit_file)?;
-    Ok(file)
+    stack_durable::Replacement::new(&recorded.exit_file, stack_durable::PUBLIC)?
+        .with(&serde_json::to_vec(record)?)?
+        .rename()
 }

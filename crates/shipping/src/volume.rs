@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::io::{self};
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::PathBuf;
 
 use serde::{Deserialize, Serialize};
@@ -78,12 +78,7 @@ impl VolumeFiles {
 
     fn save(&mut self) -> io::Result<()> {
         self.loaded = None;
-        let temporary = self.record_path.with_extension("new");
-        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-        file.write_all(&serde_json::to_vec(&self.record)?)?;
-        file.sync_all()?;
-        fs::rename(&temporary, &self.record_path)?;
-        self.record_path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
+        stack_durable::write(&self.record_path, stack_durable::PRIVATE, &serde_json::to_vec(&self.record)?)
     }
 
     fn scan(&mut self, root: &File, desired: &Listing) -> io::Result<Scan> {

@@ -304,29 +304,13 @@ pub fn did_you_mean<'a>(written: &str, candidates: impl IntoIterator<Item = &'a 
         .map(|(_, candidate)| candidate)
 }
 
-/// How many characters must be inserted, removed, replaced or exchanged with their neighbour to get from one text to
-/// the other (optimal string alignment); more than `most` when it is more.
-fn distance(from: &str, to: &str, most: usize) -> usize {
-    let from: Vec<char> = from.chars().take(64).collect();
-    let to: Vec<char> = to.chars().take(64).collect();
-    if from.len().abs_diff(to.len()) > most {
-        return most + 1;
+/// The edit distance (optimal string alignment), or any number above `max` if it is larger.
+fn distance(from: &str, to: &str, max: usize) -> usize {
+    let [from, to]: [String; 2] = [from, to].map(|text| text.chars().take(64).collect());
+    if from.chars().count().abs_diff(to.chars().count()) > max {
+        return max + 1;
     }
-    let mut before_last: Vec<usize> = Vec::new();
-    let mut last: Vec<usize> = (0..=to.len()).collect();
-    for (row, &left) in from.iter().enumerate() {
-        let mut current = vec![row + 1];
-        for (column, &right) in to.iter().enumerate() {
-            let replaced = last[column] + usize::from(left != right);
-            let mut best = replaced.min(last[column + 1] + 1).min(current[column] + 1);
-            if row > 0 && column > 0 && left == to[column - 1] && from[row - 1] == right {
-                best = best.min(before_last[column - 1] + 1);
-            }
-            current.push(best);
-        }
-        before_last = std::mem::replace(&mut last, current);
-    }
-    last[to.len()]
+    strsim::osa_distance(&from, &to)
 }
 
 #[cfg(test)]

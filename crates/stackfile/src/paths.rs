@@ -1,26 +1,6 @@
 //! Pure. Path operations on texts, without a file system.
 
-/// Without `.`, doubled slashes and, where something is before them, `..`.
-pub(crate) fn clean(path: &str) -> String {
-    let absolute = path.starts_with('/');
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." if parts.last().is_some_and(|last| *last != "..") => {
-                parts.pop();
-            }
-            ".." if absolute => {}
-            part => parts.push(part),
-        }
-    }
-    let joined = parts.join("/");
-    match (absolute, joined.is_empty()) {
-        (true, _) => format!("/{joined}"),
-        (false, true) => ".".to_owned(),
-        (false, false) => joined,
-    }
-}
+pub(crate) use stack_units::path::clean;
 
 /// `path` as seen from `directory`; an absolute one stays, and so does one below somebody's home (`~`).
 pub(crate) fn join(directory: &str, path: &str) -> String {
@@ -53,9 +33,6 @@ mod tests {
 
     #[test]
     fn paths_are_cleaned_and_joined() {
-        for (path, cleaned) in [("/a/./b//c/", "/a/b/c"), ("a/../b", "b"), ("../a", "../a"), ("/..", "/"), (".", ".")] {
-            assert_eq!(clean(path), cleaned);
-        }
         assert_eq!(join("/srv/app", "./conf"), "/srv/app/conf");
         assert_eq!(join("/srv/app", "/etc"), "/etc");
         assert_eq!(join("", "conf"), "conf");

@@ -1,7 +1,7 @@
 //! Checks the JSON Schema of `stack schema` with a public validator: editors and `stack check` agree, as far as a schema can
 //! express it.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::path::{Path, PathBuf};
 

@@ -3,7 +3,7 @@
 //! The corpus has the files of the tests, the examples and, if available, the conformance cases. A seed always causes the same
 //! damage. `STACK_MUTATIONS` and `STACK_MUTATION_SEED` set length and seed.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 mod survive;
 

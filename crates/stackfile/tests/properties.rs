@@ -1,7 +1,7 @@
 //! Properties of every file: no panic, the canonical form parses to itself, merging is associative, and only named variables are
 //! read.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
 //! Real stack files: their diagnostics, and the equivalence of their canonical form.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

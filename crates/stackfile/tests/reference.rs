@@ -1,6 +1,6 @@
 //! The documentation page and the JSON Schema match the parser and the whole specification.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 use std::collections::BTreeSet;
 use std::path::Path;

@@ -1,7 +1,7 @@
 //! A whole test cluster: its record on disk, creation and removal.
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -188,14 +188,7 @@ impl ClusterDirectory {
 
     fn save(&self, cluster: &Cluster) -> Result<(), ClusterError> {
         let path = record_path(&self.directory);
-        let temporary = path.with_extension("new");
-        let write = || -> io::Result<()> {
-            let mut file = File::create(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(cluster).map_err(io::Error::other)?)?;
-            file.sync_all()?;
-            fs::rename(&temporary, &path)?;
-            File::open(&self.directory)?.sync_all()
-        };
+        let write = || stack_durable::write(&path, stack_durable::PUBLIC, &serde_json::to_vec_pretty(cluster)?);
         write().map_err(failed("write", &path))
     }
 }

@@ -29,9 +29,11 @@ impl Identity {
     /// # Errors
     /// When the file cannot be written.
     pub fn write(self, path: &Path) -> io::Result<()> {
-        let temporary = path.with_extension("new");
-        fs::write(&temporary, format!("{} {}\n", self.pid, self.started))?;
-        fs::rename(&temporary, path)
+        stack_durable::write_unsynced(
+            path,
+            stack_durable::PUBLIC,
+            format!("{} {}\n", self.pid, self.started).as_bytes(),
+        )
     }
 
     /// The process that a file names, if it lives.

@@ -4,8 +4,9 @@ use super::{Missing, field, key_values, list, list_items, names_to_mapping, text
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem};
 use crate::schema::check::{as_boolean, as_integer, as_number};
-use crate::short::{bytes, command_line, device, duration, host, port, volume};
+use crate::short::{bytes, command_line, device, host, port, volume};
 use crate::tree::{Mapping, Node, Value, insert};
+use stack_units::duration;
 
 /// Makes every short form of one service long.
 pub(crate) fn service(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
@@ -133,7 +134,7 @@ fn size(node: &mut Node) {
 }
 
 fn duration_field(node: &mut Node) {
-    if let Some(Ok(value)) = node.as_text().map(duration::parse) {
+    if let Some(Ok(value)) = node.as_text().map(duration::parse_with_days) {
         node.value = Value::Text(duration::print(value));
     }
 }
@@ -141,7 +142,7 @@ fn duration_field(node: &mut Node) {
 /// A duration or a number to microseconds.
 fn microseconds(node: &mut Node) {
     let value = match &node.value {
-        Value::Text(text) => match duration::parse(text) {
+        Value::Text(text) => match duration::parse_with_days(text) {
             Ok(value) => i64::try_from(value.as_micros()).ok(),
             Err(_) => as_integer(node),
         },

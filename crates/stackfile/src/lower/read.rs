@@ -5,8 +5,9 @@ use stack_model::Milliseconds;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Place, Problem};
 use crate::schema::check::{as_boolean, as_integer, as_number};
-use crate::short::{bytes, duration};
+use crate::short::bytes;
 use crate::tree::{Mapping, Node, Value};
+use stack_units::duration;
 
 /// A mapping that is being read, with its path and the journal.
 pub(crate) struct Fields<'a> {
@@ -150,7 +151,7 @@ impl<'a> Fields<'a> {
     pub fn duration(&self, key: &str, journal: &mut Journal) -> Option<Milliseconds> {
         let node = self.node(key)?;
         let path = self.path.key(key);
-        match node.as_text().map(duration::parse) {
+        match node.as_text().map(duration::parse_with_days) {
             Some(Ok(value)) => Some(value.into()),
             Some(Err(error)) => {
                 journal.push(

@@ -5,8 +5,9 @@ use std::collections::BTreeSet;
 use super::{Field, Object, STACK, Shape, Support};
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem, did_you_mean};
-use crate::short::{bytes, duration};
+use crate::short::bytes;
 use crate::tree::{Mapping, Node, Value, scalar};
+use stack_units::duration;
 
 /// Reports every unknown key and every value of a wrong type in one file.
 pub(crate) fn check_file(root: &Node, journal: &mut Journal) {
@@ -95,7 +96,7 @@ fn check(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
         },
         Shape::Duration => match &node.value {
             Value::Text(text) => {
-                if let Err(error) = duration::parse(text) {
+                if let Err(error) = duration::parse_with_days(text) {
                     journal.push(
                         Problem::new(
                             Code::BadDuration,

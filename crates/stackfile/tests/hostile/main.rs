@@ -1,6 +1,6 @@
 //! Hostile files result in a diagnostic, quickly and with little memory.
 
-#![allow(clippy::unwrap_used, clippy::panic, missing_docs, reason = "a test")]
+#![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
 mod inputs;
 mod memory;

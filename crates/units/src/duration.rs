@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-/// Why a text is not a duration.
+use crate::{NumberError, is_numeric, multiply, split_number};
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum DurationError {
+pub enum DurationError {
     #[error("it is empty")]
     Empty,
     #[error("a number is missing")]
@@ -19,54 +20,55 @@ pub(crate) enum DurationError {
     TooLong,
 }
 
-/// Numbers with units, added up. `0` needs no unit.
-pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
-    let text = text.trim();
-    if text.is_empty() {
-        return Err(DurationError::Empty);
-    }
-    if text.starts_with('-') {
-        return Err(DurationError::Negative);
-    }
+/// Like Go's `time.ParseDuration`, without negative values.
+pub fn parse(text: &str) -> Result<Duration, DurationError> {
+    sum(text, false)
+}
+
+/// Also with days and weeks, as in Compose files.
+pub fn parse_with_days(text: &str) -> Result<Duration, DurationError> {
+    sum(text.trim(), true)
+}
+
+fn sum(text: &str, has_days: bool) -> Result<Duration, DurationError> {
+    const SECOND: u64 = 1_000_000_000;
     let mut rest = text.strip_prefix('+').unwrap_or(text);
-    if rest == "0" {
-        return Ok(Duration::ZERO);
+    match rest {
+        "" => return Err(DurationError::Empty),
+        "0" => return Ok(Duration::ZERO),
+        _ if rest.starts_with('-') => return Err(DurationError::Negative),
+        _ => {}
     }
-    let mut total: f64 = 0.0;
+    let mut total = 0;
     while !rest.is_empty() {
-        let end = rest.find(|character: char| !(character.is_ascii_digit() || character == '.')).unwrap_or(rest.len());
-        let (number, after) = rest.split_at(end);
-        let number: f64 = number.parse().map_err(|_| DurationError::NoNumber)?;
-        let end = after.find(|character: char| character.is_ascii_digit() || character == '.').unwrap_or(after.len());
-        let (unit, after) = after.split_at(end);
+        let (number, after) = split_number(rest);
+        let (unit, after) = after.split_at(after.find(is_numeric).unwrap_or(after.len()));
         let nanoseconds = match unit {
+            _ if number.is_empty() => return Err(DurationError::NoNumber),
             "" => return Err(DurationError::NoUnit),
-            "ns" => 1.0,
-            "us" | "µs" | "μs" => 1e3,
-            "ms" => 1e6,
-            "s" => 1e9,
-            "m" => 60e9,
-            "h" => 3600e9,
-            "d" => 86_400e9,
-            "w" => 604_800e9,
+            "ns" => 1,
+            "us" | "µs" | "μs" => 1000,
+            "ms" => 1_000_000,
+            "s" => SECOND,
+            "m" => 60 * SECOND,
+            "h" => 3600 * SECOND,
+            "d" if has_days => 86_400 * SECOND,
+            "w" if has_days => 604_800 * SECOND,
             _ => return Err(DurationError::Unit),
         };
-        total += number * nanoseconds;
+        total += multiply(number, nanoseconds).map_err(|error| match error {
+            NumberError::Invalid => DurationError::NoNumber,
+            NumberError::Overflow => DurationError::TooLong,
+        })?;
+        i64::try_from(total).map_err(|_| DurationError::TooLong)?;
         rest = after;
     }
-    if total >= 9.2e18 {
-        return Err(DurationError::TooLong);
-    }
-    #[allow(
-        clippy::cast_possible_truncation,
-        clippy::cast_sign_loss,
-        reason = "not negative, and its size was checked"
-    )]
-    Ok(Duration::from_nanos(total.round() as u64))
+    Ok(Duration::from_nanos(total))
 }
 
 /// As Go prints it: `1m30s`, `2h0m0s`, `250ms`.
-pub(crate) fn print(duration: Duration) -> String {
+#[must_use]
+pub fn print(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
     if nanoseconds == 0 {
         return "0s".to_owned();
@@ -118,9 +120,11 @@ mod tests {
             ("0", 0, "0s"),
             ("1d", 86_400_000, "24h0m0s"),
         ] {
-            assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+            assert_eq!(parse_with_days(text), Ok(Duration::from_millis(milliseconds)), "{text}");
             assert_eq!(print(Duration::from_millis(milliseconds)), printed);
         }
+        assert_eq!(parse("1d"), Err(DurationError::Unit));
+        assert_eq!(parse("2562047h2562047h"), Err(DurationError::TooLong));
         assert_eq!(parse("10"), Err(DurationError::NoUnit));
         assert_eq!(parse("10 s"), Err(DurationError::Unit));
         assert_eq!(parse("-1s"), Err(DurationError::Negative));
