@@ -6,7 +6,7 @@
 //! WireGuard accepts a handshake only with a later timestamp of the same key, against replays. After the clock was set back, the
 //! key is therefore replaced at once.
 
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -276,12 +276,7 @@ fn load(directory: &Path) -> io::Result<Keys> {
 
 /// Whole or not at all, for root alone.
 fn save(directory: &Path, keys: &Keys) -> io::Result<()> {
-    let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    serde_json::to_writer(&mut file, keys)?;
-    file.flush()?;
-    file.as_file().sync_all()?;
-    file.persist(path(directory)).map_err(|error| error.error)?;
-    std::fs::File::open(directory)?.sync_all()
+    stack_durable::write(&path(directory), stack_durable::PRIVATE, &serde_json::to_vec(keys)?)
 }
 
 /// Pure. The host's tunnels; `None`: it is on no encrypted network, or has no key.

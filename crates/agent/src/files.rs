@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _, PermissionsExt as _};
+use std::io::{self};
+use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -132,12 +132,10 @@ impl Files {
         keep_in_memory(&self.root, "stack-files")?;
         let directory = path.parent().unwrap_or(&self.root);
         closed(directory)?;
-        let unfinished = path.with_extension("new");
-        let mut made = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&unfinished)?;
-        made.write_all(bytes)?;
-        std::os::unix::fs::fchown(&made, Some(file.reference.uid), Some(file.reference.gid))?;
-        made.set_permissions(fs::Permissions::from_mode(file.reference.mode))?;
-        fs::rename(&unfinished, path)
+        let replacement = stack_durable::Replacement::new(path, stack_durable::PRIVATE)?.with(bytes)?;
+        std::os::unix::fs::fchown(replacement.file(), Some(file.reference.uid), Some(file.reference.gid))?;
+        replacement.file().set_permissions(fs::Permissions::from_mode(file.reference.mode))?;
+        replacement.rename().map(drop)
     }
 }
 

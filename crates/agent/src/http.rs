@@ -2,23 +2,23 @@
 
 use axum::Extension;
 use axum::Json;
-use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::extract::{DefaultBodyLimit, Path, Query, State};
+use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use futures::TryStreamExt;
-use serde::Deserialize;
 use stack_api::bodies::{ImageQuery, ImportQuery, LogQuery, PullRequest};
 use stack_api::examination::{ExamineRequest, HostExamination};
-use stack_api::routes::{self, Route};
+use stack_api::routes::operations as api;
+use stack_api::session::BlobQuery;
 use stack_api::tasks::usage::HostUsage;
 use stack_api::views::{HostNetworksView, ImageView};
 use stack_api::{ErrorBody, ErrorCode, JSON_LINES, LOG_RECORDS};
 use stack_engine::Engine;
 use stack_engine::image::{Image, ImportChanges, Origin, PullError, Reference, Wanted};
+use stack_model::shipping::MAX_LISTING_BYTES;
 use stack_model::{Digest, TaskId};
-use stack_routing::{MethodRouter, delete, get, post, put};
+use stack_routing::{Endpoint, handle};
 use tokio_util::io::StreamReader;
 
 use stack_api::error::full_text;
@@ -78,83 +78,64 @@ pub fn host_routes(
     builds: &Builds,
     usage: &Usage,
     relative: &RelativeVolumes,
-) -> Vec<(Route, Router)> {
+) -> Vec<Endpoint<()>> {
     let shared = (engine.clone(), loaded.sharing().clone());
     let sending = sender::Sender::new(engine.clone());
     let receiving = receiver::Receiver::new(engine.clone(), loaded.sharing().clone());
     let loading = (engine.clone(), loaded.clone());
     let saving = volume_backups::Saver::new(engine.clone(), patient.cluster_id.clone());
     let examined = (engine.clone(), networks.clone(), patient);
-    let mount = |route: Route, handler: MethodRouter<Engine>| {
-        (route, Router::new().route(route.path, handler).with_state(engine.clone()))
-    };
-    let mount_sharing = |route: Route, handler: MethodRouter<(Engine, Sharing)>| {
-        (route, Router::new().route(route.path, handler).with_state(shared.clone()))
-    };
-    let mount_loading = |route: Route, handler: MethodRouter<(Engine, Loaded)>| {
-        let router = Router::new().route(route.path, handler.layer(DefaultBodyLimit::disable()));
-        (route, router.with_state(loading.clone()))
-    };
-    let mount_build = |route: Route, handler: MethodRouter<Builds>| {
-        let router = Router::new().route(route.path, handler.layer(DefaultBodyLimit::disable()));
-        (route, router.with_state(builds.clone()))
-    };
-    let mount_relative = |route: Route, handler: MethodRouter<RelativeVolumes>| {
-        let limit = DefaultBodyLimit::max(stack_model::shipping::MAX_LISTING_BYTES);
-        (route, Router::new().route(route.path, handler.layer(limit)).with_state(relative.clone()))
-    };
     let one_off = OneOff::new(engine.clone(), relative.clone(), networks.clone(), examined.2.node);
     vec![
-        mount_build(routes::HOST_BUILD_CONTEXT, post(http_builds::context)),
-        mount_build(routes::HOST_BUILD_FILES, post(http_builds::files)),
-        mount_build(routes::HOST_BUILD, post(http_builds::build)),
-        mount_build(routes::HOST_BUILD_AGENT, post(http_build_agents::answer)),
-        mount_build(routes::HOST_BUILD_CACHE, get(http_builds::cache)),
-        mount_build(routes::HOST_BUILD_PRUNE, post(http_builds::prune)),
-        mount(routes::HOST_IMAGES, get(images)),
-        mount(routes::HOST_IMAGE, get(image)),
-        mount_loading(routes::HOST_IMAGE_LOAD, post(load)),
-        mount_loading(routes::HOST_IMAGE_IMPORT, post(import)),
-        mount(routes::HOST_IMAGE_PULL, post(pull)),
-        mount(routes::HOST_IMAGE_REMOVE, delete(remove)),
-        mount_sharing(routes::HOST_BLOB, get(blob)),
-        mount(routes::HOST_IMAGE_PRUNE, post(http_images::prune)),
-        mount(routes::HOST_IMAGE_HISTORY, get(http_images::history)),
-        mount(routes::HOST_IMAGE_CHECK, post(http_images::check)),
-        mount(routes::HOST_VOLUMES, get(http_volumes::list)),
-        mount(routes::HOST_VOLUME_REMOVE, delete(http_volumes::remove)),
-        mount(routes::HOST_VOLUME_BACKUP, get(http_volume_data::backup)),
-        mount(routes::HOST_VOLUME_RESTORE, put(http_volume_data::restore).layer(DefaultBodyLimit::disable())),
-        mount(routes::HOST_VOLUME_SAVE, post(volume_backups::save).with_state(saving)),
-        mount(routes::HOST_BACKUPS, post(volume_backups::list)),
-        mount(routes::HOST_BACKUP, post(volume_backups::read)),
-        mount(routes::HOST_BACKUP_CHECK, post(volume_backups::check)),
-        mount(routes::HOST_BACKUP_VERIFY, post(volume_backups::verify).layer(DefaultBodyLimit::disable())),
-        mount_relative(routes::HOST_VOLUME_PREVIEW, post(mounts::http::preview)),
-        mount_relative(routes::HOST_VOLUME_DISCARD, post(mounts::http::discard)),
-        mount_sharing(routes::HOST_VOLUME_OFFER, post(http_volume_data::offer)),
-        mount_sharing(routes::HOST_VOLUME_FETCH, post(http_volume_data::fetch)),
-        mount_sharing(routes::HOST_VOLUME_TRANSFER, get(http_volume_data::transfer)),
-        mount(routes::HOST_VOLUME_SET_ASIDE, post(receiver::set_aside)),
-        mount(routes::HOST_STANDBY_OFFER, post(sender::offer).with_state(sending.clone())),
-        mount(
-            routes::HOST_STANDBY_CHANGES,
-            post(sender::changes).with_state(sending).layer(DefaultBodyLimit::disable()),
-        ),
-        mount(routes::HOST_STANDBY_RECEIVE, post(receiver::receive).with_state(receiving.clone())),
-        mount(routes::HOST_STANDBY_PROMOTE, post(receiver::promote).with_state(receiving.clone())),
-        mount(routes::HOST_STANDBY_RELEASE, post(receiver::release).with_state(receiving)),
-        mount(routes::HOST_TASK_LOGS, get(logs)),
-        mount(routes::HOST_TASK_EXEC, post(http_tasks::exec).layer(DefaultBodyLimit::disable())),
-        mount(routes::HOST_TASK_FORWARD, post(http_tasks::forward).layer(DefaultBodyLimit::disable())),
-        mount(routes::HOST_TASK_PATH, get(http_task_files::path)),
-        mount(routes::HOST_TASK_FILES, get(http_task_files::files)),
-        mount(routes::HOST_TASK_PUT_FILES, put(http_task_files::put).layer(DefaultBodyLimit::disable())),
-        mount(routes::HOST_TASK_ATTACH, post(http_tasks::attach).layer(DefaultBodyLimit::disable())),
-        (routes::HOST_USAGE, Router::new().route(routes::HOST_USAGE.path, get(consumed)).with_state(usage.clone())),
-        (routes::HOST_RUN, Router::new().route(routes::HOST_RUN.path, post(one_off::run)).with_state(one_off)),
-        (routes::HOST_NETWORKS, Router::new().route(routes::HOST_NETWORKS.path, get(in_force)).with_state(networks)),
-        (routes::HOST_EXAMINE, Router::new().route(routes::HOST_EXAMINE.path, post(examine)).with_state(examined)),
+        handle(api::HOST_BUILD_CONTEXT, http_builds::context).with_state(builds.clone()),
+        handle(api::HOST_BUILD_FILES, http_builds::files).with_state(builds.clone()),
+        handle(api::HOST_BUILD, http_builds::build).max_body(usize::MAX).with_state(builds.clone()),
+        handle(api::HOST_BUILD_AGENT, http_build_agents::answer).max_body(usize::MAX).with_state(builds.clone()),
+        handle(api::HOST_BUILD_CACHE, http_builds::cache).with_state(builds.clone()),
+        handle(api::HOST_BUILD_PRUNE, http_builds::prune).with_state(builds.clone()),
+        handle(api::HOST_IMAGES, images).with_state(engine.clone()),
+        handle(api::HOST_IMAGE, image).with_state(engine.clone()),
+        handle(api::HOST_IMAGE_LOAD, load).with_state(loading.clone()),
+        handle(api::HOST_IMAGE_IMPORT, import).with_state(loading.clone()),
+        handle(api::HOST_IMAGE_PULL, pull).with_state(engine.clone()),
+        handle(api::HOST_IMAGE_REMOVE, remove).with_state(engine.clone()),
+        handle(api::HOST_BLOB, blob).with_state(shared.clone()),
+        handle(api::HOST_IMAGE_PRUNE, http_images::prune).with_state(engine.clone()),
+        handle(api::HOST_IMAGE_HISTORY, http_images::history).with_state(engine.clone()),
+        handle(api::HOST_IMAGE_CHECK, http_images::check).with_state(engine.clone()),
+        handle(api::HOST_VOLUMES, http_volumes::list).with_state(engine.clone()),
+        handle(api::HOST_VOLUME_REMOVE, http_volumes::remove).with_state(engine.clone()),
+        handle(api::HOST_VOLUME_BACKUP, http_volume_data::backup).with_state(engine.clone()),
+        handle(api::HOST_VOLUME_RESTORE, http_volume_data::restore).with_state(engine.clone()),
+        handle(api::HOST_VOLUME_SAVE, volume_backups::save).with_state(saving),
+        handle(api::HOST_BACKUPS, volume_backups::list).with_state(engine.clone()),
+        handle(api::HOST_BACKUP, volume_backups::read).with_state(engine.clone()),
+        handle(api::HOST_BACKUP_CHECK, volume_backups::check).with_state(engine.clone()),
+        handle(api::HOST_BACKUP_VERIFY, volume_backups::verify).with_state(engine.clone()),
+        handle(api::HOST_VOLUME_PREVIEW, mounts::http::preview)
+            .max_body(MAX_LISTING_BYTES)
+            .with_state(relative.clone()),
+        handle(api::HOST_VOLUME_DISCARD, mounts::http::discard).with_state(relative.clone()),
+        handle(api::HOST_VOLUME_OFFER, http_volume_data::offer).with_state(shared.clone()),
+        handle(api::HOST_VOLUME_FETCH, http_volume_data::fetch).with_state(shared.clone()),
+        handle(api::HOST_VOLUME_TRANSFER, http_volume_data::transfer).with_state(shared.clone()),
+        handle(api::HOST_VOLUME_SET_ASIDE, receiver::set_aside).with_state(engine.clone()),
+        handle(api::HOST_STANDBY_OFFER, sender::offer).with_state(sending.clone()),
+        handle(api::HOST_STANDBY_CHANGES, sender::changes).with_state(sending),
+        handle(api::HOST_STANDBY_RECEIVE, receiver::receive).with_state(receiving.clone()),
+        handle(api::HOST_STANDBY_PROMOTE, receiver::promote).with_state(receiving.clone()),
+        handle(api::HOST_STANDBY_RELEASE, receiver::release).with_state(receiving),
+        handle(api::HOST_TASK_LOGS, logs).with_state(engine.clone()),
+        handle(api::HOST_TASK_EXEC, http_tasks::exec).with_state(engine.clone()),
+        handle(api::HOST_TASK_FORWARD, http_tasks::forward).with_state(engine.clone()),
+        handle(api::HOST_TASK_PATH, http_task_files::path).with_state(engine.clone()),
+        handle(api::HOST_TASK_FILES, http_task_files::files).with_state(engine.clone()),
+        handle(api::HOST_TASK_PUT_FILES, http_task_files::put).with_state(engine.clone()),
+        handle(api::HOST_TASK_ATTACH, http_tasks::attach).with_state(engine.clone()),
+        handle(api::HOST_USAGE, consumed).with_state(usage.clone()),
+        handle(api::HOST_RUN, one_off::run).with_state(one_off),
+        handle(api::HOST_NETWORKS, in_force).with_state(networks),
+        handle(api::HOST_EXAMINE, examine).with_state(examined),
     ]
 }
 
@@ -279,15 +260,6 @@ async fn remove(
         .await
         .map_err(|error| Refusal::of(ErrorCode::Conflict, &error))?;
     Ok(Json(vec![view(&image)]))
-}
-
-/// A part of an image, from a position on.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct BlobQuery {
-    image: Digest,
-    #[serde(default)]
-    from: u64,
 }
 
 /// A blob that is still received is sent as it comes.

@@ -1,6 +1,5 @@
 //! The stored assignment and memory, for work without a controller.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -263,26 +262,10 @@ fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
     }
 }
 
-/// Writes beside the old file, syncs, and renames over it: a crash leaves the old or the new one, whole. Readable by
-/// its owner alone, as assignments carry credentials.
+/// Private, because assignments contain credentials.
 fn write<T: Serialize>(path: &Path, value: &T) -> Result<(), LedgerError> {
-    use std::os::unix::fs::OpenOptionsExt;
-
-    let fail = |source| LedgerError::File { action: "write", path: path.to_owned(), source };
-    let temporary = path.with_extension("new");
-    let bytes = serde_json::to_vec(value).map_err(|error| fail(std::io::Error::other(error)))?;
-    let mut file = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temporary)
-        .map_err(fail)?;
-    file.write_all(&bytes).map_err(fail)?;
-    file.sync_data().map_err(fail)?;
-    std::fs::rename(&temporary, path).map_err(fail)?;
-    let directory = path.parent().unwrap_or(Path::new("."));
-    std::fs::File::open(directory).and_then(|directory| directory.sync_all()).map_err(fail)
+    let write = || stack_durable::write(path, stack_durable::PRIVATE, &serde_json::to_vec(value)?);
+    write().map_err(|source| LedgerError::File { action: "write", path: path.to_owned(), source })
 }
 
 #[cfg(test)]

@@ -19,10 +19,8 @@ pub struct StoredBackupView {
 #[serde(deny_unknown_fields)]
 pub struct BackupTargetRequest {
     /// As in the stack.
-    #[schema(value_type = Object)]
     pub spec: BackupSpec,
     /// The content of the secret that `spec` names.
-    #[schema(value_type = Option<String>)]
     pub key: Option<Content>,
 }
 

@@ -28,7 +28,6 @@ pub struct InitRequest {
     pub listen: Option<SocketAddr>,
     /// For overlay networks: `{"pools": ["10.20.0.0/16"], "subnet_size": 24}`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Object>)]
     pub address_pools: Option<AddressPools>,
 }
 
@@ -57,7 +56,6 @@ pub struct JoinRequest {
     /// The secret that lets it in.
     pub token: String,
     /// Drawn by the host.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// A certificate signing request, PEM. Only its public key is used.
     pub certificate_request: String,
@@ -65,7 +63,6 @@ pub struct JoinRequest {
     #[schema(value_type = String)]
     pub address: SocketAddr,
     /// What it says of itself.
-    #[schema(value_type = Object)]
     pub description: NodeDescription,
     /// For a controller: who it will be to Raft.
     pub raft_id: Option<u64>,
@@ -80,7 +77,6 @@ pub struct JoinResponse {
     /// The authority's, PEM.
     pub ca_certificate: String,
     /// What the token made it.
-    #[schema(value_type = String)]
     pub role: NodeRole,
     /// Id of the cluster.
     pub cluster_id: String,
@@ -118,7 +114,6 @@ pub struct CertificateResponse {
 #[serde(deny_unknown_fields)]
 pub struct DeployRequest {
     /// What is wanted. Images without a digest are resolved by the controller.
-    #[schema(value_type = Object)]
     pub spec: StackSpec,
     /// `Some(0)`: must be new; `Some(n)`: must be at revision n; `None`: whatever is there.
     #[serde(default)]
@@ -126,11 +121,9 @@ pub struct DeployRequest {
     /// What the secrets and configs of the stack hold, by their keys, as base64. One that is left out keeps what the spec
     /// names under `content`, if the cluster has it.
     #[serde(default, skip_serializing_if = "FileContents::is_empty")]
-    #[schema(value_type = Object)]
     pub contents: FileContents,
     /// The place of the stack's files. A stack that has its name from its directory does not replace one of another project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Object>)]
     pub origin: Option<Origin>,
     /// Replaces the stack of that name even if it is another project's.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -150,7 +143,6 @@ impl DeployRequest {
 #[serde(deny_unknown_fields)]
 pub struct CreateFileRequest {
     /// What it holds, as base64; at most 500 KiB.
-    #[schema(value_type = String)]
     pub content: Content,
     /// Its labels.
     #[serde(default)]
@@ -162,7 +154,6 @@ pub struct CreateFileRequest {
 #[serde(deny_unknown_fields)]
 pub struct ScaleRequest {
     /// By `stack/service`.
-    #[schema(value_type = Object)]
     pub replicas: BTreeMap<ServiceKey, u32>,
 }
 
@@ -171,14 +162,12 @@ pub struct ScaleRequest {
 #[serde(deny_unknown_fields)]
 pub struct RestartRequest {
     /// `stack/service`, each.
-    #[schema(value_type = Vec<String>)]
     pub services: BTreeSet<ServiceKey>,
     /// Only those that have had no new version since this revision.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub before: Option<u64>,
     /// Single tasks that are replaced beside.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    #[schema(value_type = Vec<String>)]
     pub tasks: BTreeSet<TaskId>,
 }
 
@@ -188,11 +177,9 @@ pub struct RestartRequest {
 pub struct UpdateNodeRequest {
     /// `None`: as it is.
     #[serde(default)]
-    #[schema(value_type = Option<String>)]
     pub availability: Option<Availability>,
     /// A value: set; null: removed.
     #[serde(default)]
-    #[schema(value_type = Object)]
     pub labels: BTreeMap<String, Option<String>>,
     /// `Version.Index` of the Docker API: refused if the node's settings changed since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -204,7 +191,6 @@ pub struct UpdateNodeRequest {
 #[serde(deny_unknown_fields)]
 pub struct SetRegistryRequest {
     /// What its pulls present.
-    #[schema(value_type = Object)]
     pub credential: RegistryCredential,
 }
 
@@ -213,7 +199,6 @@ pub struct SetRegistryRequest {
 #[serde(deny_unknown_fields)]
 pub struct PutNetworkRequest {
     /// As it is to be. Its `name` and `external` mean nothing here.
-    #[schema(value_type = Object)]
     pub spec: NetworkSpec,
 }
 
@@ -293,7 +278,6 @@ pub struct PullRequest {
     pub reference: String,
     /// Filled in by the controller from the cluster's credentials.
     #[serde(default)]
-    #[schema(value_type = Option<Object>)]
     pub credential: Option<RegistryCredential>,
 }
 
@@ -318,7 +302,6 @@ pub struct CheckImagesRequest {
     pub repair: bool,
     /// Filled in by the controller: the cluster's credentials, by registry.
     #[serde(default)]
-    #[schema(value_type = Object)]
     pub credentials: BTreeMap<String, RegistryCredential>,
 }
 
@@ -327,7 +310,6 @@ pub struct CheckImagesRequest {
 #[serde(deny_unknown_fields)]
 pub struct CreateImageTokenRequest {
     /// The digest of the token: the token itself is never sent.
-    #[schema(value_type = String)]
     pub digest: Digest,
     /// It may only pull.
     #[serde(default)]

@@ -26,7 +26,6 @@ pub struct BuildImageRequest {
     /// The Dockerfile.
     pub dockerfile: BuildFile,
     /// The files, as the host answered to their list.
-    #[schema(value_type = String)]
     pub context: Digest,
     /// Further contexts by name.
     #[serde(default)]
@@ -57,7 +56,6 @@ pub struct BuildImageRequest {
     pub shm_bytes: Option<u64>,
     /// Limits of processes, by name.
     #[serde(default)]
-    #[schema(value_type = Object)]
     pub ulimits: BTreeMap<String, Ulimit>,
     /// Entries of `/etc/hosts`: names and addresses.
     #[serde(default)]
@@ -70,7 +68,6 @@ pub struct BuildImageRequest {
     pub platforms: Vec<String>,
     /// Secrets by their id, as base64.
     #[serde(default)]
-    #[schema(value_type = Object)]
     pub secrets: BTreeMap<String, Content>,
     /// Names of the client's SSH agents. It gets their messages as lines, and answers them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
@@ -83,7 +80,6 @@ pub struct BuildImageRequest {
     pub cache_to: Vec<String>,
     /// Filled in by the controller: the cluster's credentials, by registry.
     #[serde(default)]
-    #[schema(value_type = Object)]
     pub credentials: BTreeMap<String, RegistryCredential>,
 }
 
@@ -143,11 +139,9 @@ pub struct BuildFile {
     /// Its name, for messages.
     pub name: String,
     /// Its content, as base64.
-    #[schema(value_type = String)]
     pub content: Content,
     /// The `.dockerignore` file that the client applied, for checks.
     #[serde(default)]
-    #[schema(value_type = Option<String>)]
     pub ignore: Option<Content>,
 }
 
@@ -158,7 +152,6 @@ pub enum BuildContext {
     /// Files, as the host answered to their list.
     Files {
         /// Their digest.
-        #[schema(value_type = String)]
         context: Digest,
     },
     /// An image.
@@ -182,10 +175,8 @@ pub struct KeptImageView {
     /// The name, as in the request.
     pub reference: String,
     /// The digest of its manifest or index.
-    #[schema(value_type = String)]
     pub digest: Digest,
     /// The build that made it, as `KnownBuild` encodes it.
-    #[schema(value_type = Option<String>)]
     pub build: Option<Digest>,
     /// Whether a host that is up has it.
     pub available: bool,
@@ -195,10 +186,8 @@ pub struct KeptImageView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BuildContextView {
     /// Identifies the context.
-    #[schema(value_type = String)]
     pub context: Digest,
     /// The files that the host lacks.
-    #[schema(value_type = Vec<String>)]
     pub missing: Vec<Digest>,
 }
 
@@ -206,7 +195,6 @@ pub struct BuildContextView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BuildFilesView {
     /// Files that had other content than their digest says.
-    #[schema(value_type = Vec<String>)]
     pub changed: Vec<Digest>,
 }
 
@@ -220,7 +208,6 @@ pub struct AgentMessage {
     /// Messages of one connection have the same number.
     pub connection: u64,
     /// The message, as base64.
-    #[schema(value_type = String)]
     pub message: Content,
 }
 
@@ -231,7 +218,6 @@ pub struct AgentAnswer {
     /// That of the message.
     pub id: String,
     /// The answer without its length, as base64.
-    #[schema(value_type = String)]
     pub message: Content,
 }
 

@@ -5,14 +5,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use stack_model::event::Event;
 use stack_model::{NodeRole, RequestId, ServiceKey, ServiceName, StackSpec, Timestamp};
-use utoipa::{IntoParams, OpenApi, ToSchema};
+use utoipa::{IntoParams, ToSchema};
 
 /// `POST /v1/stop` and `POST /v1/start`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServicesRequest {
     /// `stack/service`, each.
-    #[schema(value_type = Vec<String>)]
     pub services: BTreeSet<ServiceKey>,
 }
 
@@ -21,13 +20,11 @@ pub struct ServicesRequest {
 #[serde(deny_unknown_fields)]
 pub struct EditStackRequest {
     /// The whole stack afterwards. Images with a digest keep it.
-    #[schema(value_type = Object)]
     pub spec: StackSpec,
     /// The revision of the stack that `spec` is based on; 0: it must not exist.
     pub expected_revision: u64,
     /// The only service that is made, changed or removed.
     #[serde(default)]
-    #[schema(value_type = Option<String>)]
     pub service: Option<ServiceName>,
     /// Replace its tasks even if they stay the same.
     #[serde(default)]
@@ -39,7 +36,6 @@ pub struct EditStackRequest {
 #[serde(deny_unknown_fields)]
 pub struct SetRoleRequest {
     /// `controller` or `worker`.
-    #[schema(value_type = String)]
     pub role: NodeRole,
 }
 
@@ -62,7 +58,6 @@ pub struct RollbackRequest {
     pub to: Option<u64>,
     /// Only this service returns to what it was before its last change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub service: Option<ServiceName>,
 }
 
@@ -83,12 +78,10 @@ pub struct VersionView {
     /// The revision that made it: `stack rollback --to` takes it.
     pub revision: u64,
     /// When that was.
-    #[schema(value_type = u64)]
     pub time: Timestamp,
     /// The operator's name; `local` for the local socket. `None`: not known.
     pub by: Option<String>,
     /// The id of the request.
-    #[schema(value_type = Option<String>)]
     pub request: Option<RequestId>,
     /// It is what the stack has now.
     pub present: bool,
@@ -127,21 +120,4 @@ pub struct EventQuery {
 /// One thing that happened in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
-#[schema(value_type = Object)]
 pub struct EventView(pub Event);
-
-#[derive(OpenApi)]
-#[openapi(components(schemas(
-    EditStackRequest,
-    SetRoleRequest,
-    LabelFileRequest,
-    EventView,
-    JobView,
-    RollbackRequest,
-    RollbackResponse,
-    ServicesRequest,
-    VersionView,
-    crate::bodies::RestartRequest,
-    crate::bodies::ScaleRequest
-)))]
-pub(crate) struct Schemas;

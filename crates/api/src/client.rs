@@ -490,12 +490,7 @@ impl Client {
                 request.header(http::header::ACCEPT, LOG_RECORDS)
             })
             .await?;
-        let target = response.url().to_string();
-        let is_records = response.headers().get(http::header::CONTENT_TYPE).is_some_and(|kind| kind == LOG_RECORDS);
-        let (broken, stream) = (target.clone(), response.bytes_stream());
-        let stream =
-            stream.map_err(move |source| ClientError::Unreachable { target: broken.clone(), source: Box::new(source) });
-        Ok(TaskLog { task, target, is_records, stream: Box::pin(stream), buffer: BytesMut::new() })
+        Ok(TaskLog::from_response(task, response))
     }
 
     /// Pulls an image on a node. `hear` is told how many bytes came, and of how many.

@@ -21,7 +21,6 @@ pub struct ExamineRequest {
 #[serde(deny_unknown_fields)]
 pub struct ExaminedHost {
     /// Id of the node.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// Where its `stackd` listens.
     #[schema(value_type = String)]
@@ -89,7 +88,6 @@ pub struct HostExamination {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Reached {
     /// To whom.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// The failure.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -100,7 +98,6 @@ pub struct Reached {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Heard {
     /// Who sent them.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// The largest that arrived, in bytes, with its IP header.
     pub largest: u32,

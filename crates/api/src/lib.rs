@@ -11,6 +11,7 @@ pub mod error;
 pub mod examination;
 pub mod old_state;
 pub mod openapi;
+pub mod operation;
 pub mod recovery;
 pub mod routes;
 pub mod session;

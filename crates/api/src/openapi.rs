@@ -1,174 +1,150 @@
-//! The OpenAPI document, from the routes and the schemas of the bodies.
+//! Generates the OpenAPI document from the types of the routes.
+
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value, json};
-use utoipa::OpenApi;
+use utoipa::openapi::path::ParameterIn;
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{IntoParams, ToSchema};
 
-use crate::routes::{self, Caller};
-
-#[derive(OpenApi)]
-#[openapi(components(schemas(
-    crate::error::ErrorBody,
-    crate::bodies::InitRequest,
-    crate::bodies::JoinClusterRequest,
-    crate::bodies::JoinRequest,
-    crate::bodies::JoinResponse,
-    crate::bodies::CertificateRequest,
-    crate::bodies::CertificateResponse,
-    crate::bodies::DeployRequest,
-    crate::bodies::UpdateNodeRequest,
-    crate::bodies::SetRegistryRequest,
-    crate::bodies::PutNetworkRequest,
-    crate::bodies::CreateFileRequest,
-    crate::bodies::PullRequest,
-    crate::bodies::PruneImagesRequest,
-    crate::bodies::CheckImagesRequest,
-    crate::bodies::CreateImageTokenRequest,
-    crate::bodies::SetTrustRequest,
-    crate::builds::BuildImageRequest,
-    crate::builds::KeptImagesRequest,
-    crate::builds::KeptImageView,
-    crate::builds::BuildContextView,
-    crate::builds::BuildFilesView,
-    crate::builds::BuildCacheView,
-    crate::builds::PruneBuildsRequest,
-    crate::builds::BuildLine,
-    crate::builds::AgentAnswer,
-    crate::recovery::ClusterBackup,
-    crate::recovery::RestoreRequest,
-    crate::recovery::RecoveryView,
-    crate::recovery::LostController,
-    crate::recovery::LeaveRequest,
-    crate::volumes::SaveVolumeRequest,
-    crate::recovery::ConfirmedView,
-    crate::views::ClusterView,
-    crate::views::MemberView,
-    crate::views::LocalView,
-    crate::views::TokensView,
-    crate::views::NodeView,
-    crate::views::ServiceView,
-    crate::views::TaskView,
-    crate::views::StackView,
-    crate::views::StackDetail,
-    crate::views::StackStatus,
-    crate::views::DeployResponse,
-    crate::views::PlanView,
-    crate::views::Written,
-    crate::views::ImageView,
-    crate::views::PullLine,
-    crate::views::ClusterImageView,
-    crate::views::ImageTokenView,
-    crate::views::TrustView,
-    crate::views::PrunedView,
-    crate::views::HistoryView,
-    crate::views::CheckedView,
-    crate::views::FindingView,
-    crate::views::RegistryView,
-    crate::views::FileView,
-    crate::views::VolumeView,
-    crate::volumes::VolumeDetail,
-    crate::volumes::RestoredVolumeView,
-    crate::views::RemovedNodeView,
-    crate::backups::StoredBackupView,
-    crate::backups::BackupTargetRequest,
-    crate::backups::VerifiedBackupView,
-    crate::backups::RestoredImagesView,
-    crate::volumes::MoveVolumeRequest,
-    crate::standby::PromoteRequest,
-    crate::standby::PromotedView,
-    crate::standby::SetAsideRequest,
-    crate::standby::OfferRoundRequest,
-    crate::standby::RoundOffer,
-    crate::standby::ReceiveRoundRequest,
-    crate::standby::HostPromoteRequest,
-    crate::standby::ReleaseStandbyRequest,
-    crate::volumes::OfferVolumeRequest,
-    crate::shipping::MountRequest,
-    crate::shipping::MountPreview,
-    crate::shipping::MountHost,
-    crate::shipping::TaskPath,
-    crate::shipping::HostMountRequest,
-    crate::shipping::HostMountPreview,
-    crate::shipping::Upload,
-    crate::volumes::FetchVolumeRequest,
-    crate::volumes::UnusedVolumeView,
-    crate::volumes::RemovedVolumeView,
-    crate::volumes::HostVolumeView,
-    crate::views::NetworkView,
-    crate::views::NetworkHostView,
-    crate::views::HostNetworksView,
-    crate::views::NetworkServiceView,
-    crate::views::NetworkGuestView,
-    crate::views::NetworkTaskView,
-    crate::examination::ExamineRequest,
-    crate::examination::HostExamination,
-    crate::examination::ExaminationView,
-)))]
-struct Schemas;
+use crate::ErrorBody;
+use crate::operation::{
+    Binary, Frames, Json, JsonArray, JsonLines, Labels, Metrics, Opaque, Operation, Plain, Query, WithProgress,
+};
+use crate::routes::{self, Caller, Route};
 
 /// The document, OpenAPI 3.1, of every route in [`routes::all`].
 #[must_use]
 pub fn document() -> Value {
-    let mut schemas = Schemas::openapi();
-    schemas.merge(crate::tasks::Schemas::openapi());
-    schemas.merge(crate::changes::Schemas::openapi());
-    let mut document = serde_json::to_value(schemas).unwrap_or_else(|_| json!({}));
-    let mut paths = Map::new();
-    for route in routes::all() {
-        let mut operation = Map::new();
-        operation.insert("summary".into(), json!(route.summary));
-        operation.insert("operationId".into(), json!(operation_id(route)));
-        operation.insert("tags".into(), json!([tag(route.caller)]));
-        let parameters: Vec<Value> = parameters(route.path)
-            .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}}))
-            .collect();
+    let mut builder = Builder::default();
+    routes::describe(&mut builder);
+    let Builder { paths, schemas, .. } = builder;
+    json!({
+        "openapi": "3.1.0",
+        "info": {
+            "title": "stack",
+            "description": "The REST API of controllers and hosts. Every network connection uses mutual TLS.",
+            "version": env!("CARGO_PKG_VERSION"),
+            "license": {"name": "Apache-2.0"}
+        },
+        "paths": paths,
+        "components": {"schemas": schemas},
+    })
+}
+
+#[derive(Default)]
+pub(crate) struct Builder {
+    paths: Map<String, Value>,
+    schemas: BTreeMap<String, Value>,
+    /// Names with several different schemas.
+    conflicts: BTreeSet<String>,
+}
+
+impl Builder {
+    pub(crate) fn add<Q: Parameters, B: Payload, R: Payload>(&mut self, operation: Operation<Q, B, R>) {
+        let (request, response) = (B::content(self), R::content(self));
+        self.add_route(&operation.route, Q::describe(), request, response);
+    }
+
+    fn add_route(&mut self, route: &Route, query: Vec<Value>, request: Option<Value>, response: Option<Value>) {
+        let in_path = |name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string"}});
+        let parameters: Vec<Value> = path_parameters(route.path).map(in_path).chain(query).collect();
+        let mut operation = json!({
+            "summary": route.summary,
+            "operationId": operation_id(route),
+            "tags": [tag(route.caller)],
+            "responses": {
+                "200": {"description": "Success"},
+                "default": {"description": "Error", "content": Json::<ErrorBody>::content(self)},
+            },
+        });
         if !parameters.is_empty() {
-            operation.insert("parameters".into(), Value::Array(parameters));
+            operation["parameters"] = parameters.into();
         }
-        if let Some(request) = route.request {
-            operation.insert(
-                "requestBody".into(),
-                json!({"required": true, "content": {"application/json": {"schema": reference(request)}}}),
-            );
+        if let Some(content) = request {
+            operation["requestBody"] = json!({"required": true, "content": content});
         }
-        let mut answer = json!({"description": "Done"});
-        if let Some(response) = route.response {
-            answer["content"] = json!({"application/json": {"schema": reference(response)}});
+        if let Some(content) = response {
+            operation["responses"]["200"]["content"] = content;
         }
-        operation.insert(
-            "responses".into(),
-            json!({
-                "200": answer,
-                "default": {
-                    "description": "Refused or failed",
-                    "content": {"application/json": {"schema": reference("ErrorBody")}}
-                }
-            }),
-        );
-        let path = paths.entry(route.path).or_insert_with(|| json!({}));
-        path[route.method.to_ascii_lowercase()] = Value::Object(operation);
+        self.paths.entry(route.path).or_insert_with(|| json!({}))[route.method.to_ascii_lowercase()] = operation;
     }
-    document["paths"] = Value::Object(paths);
-    document["info"] = json!({
-        "title": "stack",
-        "description": "The controllers' and hosts' REST interface. Every connection over the network is mutual TLS.",
-        "version": env!("CARGO_PKG_VERSION"),
-        "license": {"name": "Apache-2.0"}
-    });
-    document
-}
 
-fn reference(schema: &str) -> Value {
-    match schema.strip_suffix("[]") {
-        Some(item) => json!({"type": "array", "items": {"$ref": format!("#/components/schemas/{item}")}}),
-        None => json!({"$ref": format!("#/components/schemas/{schema}")}),
+    /// Adds a type and all that it refers to as components.
+    fn reference<T: ToSchema>(&mut self) -> Value {
+        let name = T::name();
+        let mut schemas = vec![(name.to_string(), T::schema())];
+        T::schemas(&mut schemas);
+        self.add_schemas(schemas);
+        json!({"$ref": format!("#/components/schemas/{name}")})
+    }
+
+    fn add_schemas(&mut self, schemas: Vec<(String, RefOr<Schema>)>) {
+        for (name, schema) in schemas {
+            let schema = json!(schema);
+            if *self.schemas.entry(name.clone()).or_insert_with(|| schema.clone()) != schema {
+                self.conflicts.insert(name);
+            }
+        }
     }
 }
 
-fn parameters(path: &str) -> impl Iterator<Item = &str> {
+pub(crate) trait Parameters {
+    fn describe() -> Vec<Value>;
+}
+
+impl Parameters for () {
+    fn describe() -> Vec<Value> {
+        Vec::new()
+    }
+}
+
+impl<T: IntoParams> Parameters for Query<T> {
+    fn describe() -> Vec<Value> {
+        T::into_params(|| Some(ParameterIn::Query)).iter().map(|parameter| json!(parameter)).collect()
+    }
+}
+
+pub(crate) trait Payload {
+    /// The schemas by media type.
+    fn content(builder: &mut Builder) -> Option<Value>;
+}
+
+macro_rules! payloads {
+    ($([$($parameter:ident),*] $payload:ty => |$builder:pat_param| $content:expr;)*) => {$(
+        impl<$($parameter: ToSchema),*> Payload for $payload {
+            fn content($builder: &mut Builder) -> Option<Value> {
+                $content
+            }
+        }
+    )*};
+}
+
+const JSON: &str = "application/json";
+
+payloads! {
+    [] () => |_| None;
+    [T] Json<T> => |builder| Some(json!({JSON: {"schema": builder.reference::<T>()}}));
+    [T] JsonArray<T> => |builder| Some(json!({JSON: {"schema": {"type": "array", "items": builder.reference::<T>()}}}));
+    [T] JsonLines<T> => |builder| Some(json!({crate::JSON_LINES: {"schema": builder.reference::<T>()}}));
+    [T, P] WithProgress<T, P> => |builder| Some(json!({
+        JSON: {"schema": builder.reference::<T>()},
+        crate::JSON_LINES: {"schema": builder.reference::<P>()},
+    }));
+    [T] Frames<T> => |builder| Some(json!({crate::tasks::FRAMES: {"schema": builder.reference::<T>()}}));
+    [] Binary => |_| Some(json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}));
+    [] Metrics => |_| Some(json!({"application/openmetrics-text": {"schema": {"type": "string"}}}));
+    [] Opaque => |_| Some(json!({JSON: {"schema": {"type": "object"}}}));
+    [] Plain<bool> => |_| Some(json!({JSON: {"schema": {"type": "boolean"}}}));
+    [] Plain<Option<String>> => |_| Some(json!({JSON: {"schema": {"type": ["string", "null"]}}}));
+    [] Plain<Labels> => |_| Some(json!({JSON: {"schema": {"type": "object", "additionalProperties": {"type": "string"}}}}));
+}
+
+fn path_parameters(path: &str) -> impl Iterator<Item = &str> {
     path.split('{').skip(1).filter_map(|rest| rest.split_once('}').map(|(name, _)| name))
 }
 
-fn operation_id(route: &routes::Route) -> String {
+fn operation_id(route: &Route) -> String {
     let words: Vec<&str> =
         route.path.split(['/', '{', '}', '.']).filter(|word| !word.is_empty() && *word != "v1").collect();
     format!("{}_{}", route.method.to_ascii_lowercase(), words.join("_"))
@@ -186,12 +162,10 @@ const fn tag(caller: Caller) -> &'static str {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
     use super::*;
 
     #[test]
-    fn every_schema_that_is_named_is_there_and_every_operation_has_its_own_id() {
+    fn references_resolve_and_operation_ids_are_unique() {
         let document = document();
         let text = document.to_string();
         for part in text.split("#/components/schemas/").skip(1) {
@@ -200,5 +174,40 @@ mod tests {
         }
         let ids: BTreeSet<String> = routes::all().map(operation_id).collect();
         assert_eq!(ids.len(), routes::all().count());
+    }
+
+    /// Components are named after their Rust types, so two types of one name would overwrite each other silently.
+    #[test]
+    fn no_two_types_share_a_component_name() {
+        let mut builder = Builder::default();
+        routes::describe(&mut builder);
+        assert_eq!(builder.conflicts, BTreeSet::new());
+    }
+
+    #[test]
+    fn only_opaque_documents_are_objects_without_fields() {
+        fn collect(location: &str, value: &Value, found: &mut Vec<String>) {
+            if value["type"] == "object"
+                && ["properties", "additionalProperties"].iter().all(|key| value.get(key).is_none())
+            {
+                found.push(location.to_owned());
+            }
+            let members =
+                value.as_object().into_iter().flatten().map(|(key, value)| (format!("{location}/{key}"), value));
+            let items = value.as_array().into_iter().flatten().map(|value| (location.to_owned(), value));
+            members.chain(items).for_each(|(location, value)| collect(&location, value, found));
+        }
+        let mut found = Vec::new();
+        collect("", &document()["components"]["schemas"], &mut found);
+        assert_eq!(found, ["/ClusterBackup/properties/state"]);
+    }
+
+    #[test]
+    fn query_parameters_are_listed() {
+        let document = document();
+        let parameters = document["paths"][routes::STACK_STATUS.path]["get"]["parameters"].as_array().unwrap();
+        let names: Vec<_> =
+            parameters.iter().map(|one| (one["name"].as_str().unwrap(), one["required"] == true)).collect();
+        assert_eq!(names, [("stack", true), ("after", false), ("wait_milliseconds", false)]);
     }
 }

@@ -15,7 +15,6 @@ pub struct ClusterBackup {
     /// The version of `stackd` that wrote it.
     pub release: String,
     /// The time of the backup.
-    #[schema(value_type = u64)]
     pub created_at: Timestamp,
     /// Id of the cluster.
     pub cluster_id: String,
@@ -41,7 +40,6 @@ pub struct RecoveryView {
     /// A majority of controllers works, so there is nothing to recover.
     pub has_majority: bool,
     /// The time of the last change that this host has.
-    #[schema(value_type = u64)]
     pub last_change: Timestamp,
     /// The number of stacks.
     pub stacks: usize,

@@ -7,9 +7,10 @@ use serde::{Deserialize, Serialize};
 use stack_model::{
     Assignment, Digest, GuestAnswer, GuestWishes, ManifestSummary, NetworkDocument, NodeDescription, NodeId, NodeRole,
 };
+use utoipa::{IntoParams, ToSchema};
 
 /// One start of a host's daemon. Two hosts of one identity, as a copied disk makes them, are told apart by it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Life {
     /// Drawn by the start.
@@ -19,16 +20,18 @@ pub struct Life {
     /// The time since the cluster first saw this start, in milliseconds; 0: not seen yet.
     pub known_for: u64,
     /// Where this start listens.
+    #[schema(value_type = String)]
     pub address: SocketAddr,
 }
 
 /// `POST /v1/node/register`: a member says what and where it is now. Repeated after every start.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegisterRequest {
     /// Checked against the certificate.
     pub node: NodeId,
     /// Where its `stackd` listens.
+    #[schema(value_type = String)]
     pub address: SocketAddr,
     /// What it says of itself.
     pub description: NodeDescription,
@@ -38,17 +41,18 @@ pub struct RegisterRequest {
 }
 
 /// The answer to a registration.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegisterResponse {
     /// How often to send a heartbeat.
     pub heartbeat_milliseconds: u64,
     /// Where the controllers listen now.
+    #[schema(value_type = Vec<String>)]
     pub controllers: Vec<SocketAddr>,
 }
 
 /// `POST /v1/node/leave`. Served by the leader.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeavingRequest {
     /// Checked against the certificate.
@@ -58,7 +62,7 @@ pub struct LeavingRequest {
 }
 
 /// `POST /v1/node/heartbeat`. Served by the leader; never enters the log.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HeartbeatRequest {
     /// Checked against the certificate.
@@ -69,16 +73,18 @@ pub struct HeartbeatRequest {
 }
 
 /// The answer to a heartbeat.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HeartbeatResponse {
     /// Where the controllers listen now.
+    #[schema(value_type = Vec<String>)]
     pub controllers: Vec<SocketAddr>,
     /// The announcement of the node's keys that everybody who sends to it has put into force; 0: not the last one yet.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub keys_in_force: u64,
     /// Another host that speaks with this node's identity, and is refused. Only for who says which life speaks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub twin: Option<SocketAddr>,
     /// The node's place among the controllers. Only for nodes that can change their role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -86,7 +92,7 @@ pub struct HeartbeatResponse {
 }
 
 /// The place of a node among the controllers.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Seat {
     /// Its id in Raft. `None`: it is a worker.
@@ -94,7 +100,7 @@ pub struct Seat {
 }
 
 /// `POST /v1/node/role`. Served by the leader.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RoleRequest {
     /// Checked against the certificate.
@@ -104,7 +110,7 @@ pub struct RoleRequest {
 }
 
 /// The role of a node, confirmed by a majority.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RoleResponse {
     /// The role.
@@ -121,17 +127,19 @@ const fn is_zero(number: &u64) -> bool {
 }
 
 /// `GET /v1/node/assignment?node=ID&after=GENERATION`: answered when there is a newer one, or after 30 s with none.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 pub struct AssignmentQuery {
     /// Checked against the certificate.
+    #[param(value_type = String)]
     pub node: NodeId,
     /// The generation that the node has; 0 for none.
     pub after: u64,
 }
 
 /// The answer to an assignment query.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AssignmentResponse {
     /// `None`: nothing newer in time; ask again.
@@ -143,7 +151,7 @@ pub struct AssignmentResponse {
 
 /// `POST /v1/node/networks`: answered when the node is on other networks than it knows of, when one of their documents
 /// has changed, or after 30 s with nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworksRequest {
     /// Checked against the certificate.
@@ -156,7 +164,7 @@ pub struct NetworksRequest {
 
 /// `POST /v1/node/guests`: which of its containers that belong to no stack are, or shall be, on networks between hosts. Always
 /// all of them: whoever is not named any more gives its addresses back.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestsRequest {
     /// Checked against the certificate.
@@ -170,7 +178,7 @@ pub struct GuestsRequest {
 }
 
 /// The answer to a guests request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestsResponse {
     /// By network and container, for each that was named.
@@ -178,7 +186,7 @@ pub struct GuestsResponse {
 }
 
 /// `POST /v1/node/image-sources`: where to get an image, and who may have it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImagesRequest {
     /// Checked against the certificate.
@@ -188,7 +196,7 @@ pub struct ImagesRequest {
 }
 
 /// A question about a blob of an image. The image is the digest that a task is pinned to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ImagesQuestion {
     /// The place to get it from. Answered by `Host`, `Registry` or `Nowhere`.
@@ -223,7 +231,7 @@ pub enum ImagesQuestion {
 }
 
 /// The answer to an [`ImagesQuestion`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ImagesAnswer {
     /// This host has it, or is receiving it.
@@ -231,6 +239,7 @@ pub enum ImagesAnswer {
         /// The host.
         node: NodeId,
         /// Where its `stackd` listens.
+        #[schema(value_type = String)]
         address: SocketAddr,
     },
     /// The sender is to get it from the registry, for itself and others.
@@ -256,7 +265,7 @@ pub enum ImagesAnswer {
 
 /// `POST /v1/node/copies`: answered when the node shall keep other images of the cluster than it knows of, or after 30 s with
 /// nothing.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopiesRequest {
     /// Checked against the certificate.
@@ -268,7 +277,7 @@ pub struct CopiesRequest {
 }
 
 /// The answer to a copies request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopiesResponse {
     /// `None`: nothing new in time; ask again.
@@ -276,7 +285,7 @@ pub struct CopiesResponse {
 }
 
 /// The images of the cluster that a node shall keep.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopiesNews {
     /// Of the state that this was read from.
@@ -289,7 +298,7 @@ pub struct CopiesNews {
 }
 
 /// `POST /v1/node/registry`: a question of the registry that a node offers.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegistryRequest {
     /// Checked against the certificate.
@@ -299,7 +308,7 @@ pub struct RegistryRequest {
 }
 
 /// A manifest and what it refers to.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KnownManifest {
     /// Its digest.
@@ -309,7 +318,7 @@ pub struct KnownManifest {
 }
 
 /// A question about the images of the cluster. Repositories have full names: `docker.io/team/app`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RegistryQuestion {
     /// What a login may do. Answered by `Access`.
@@ -391,7 +400,7 @@ pub enum RegistryQuestion {
 }
 
 /// The answer to a [`RegistryQuestion`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RegistryAnswer {
     /// `None`: the login is wrong.
@@ -416,6 +425,7 @@ pub enum RegistryAnswer {
         /// The manifest that it belongs to.
         image: Digest,
         /// A host that has it and answers.
+        #[schema(value_type = Option<(NodeId, String)>)]
         host: Option<(NodeId, SocketAddr)>,
     },
     /// A certificate of the cluster's authority.
@@ -430,15 +440,17 @@ pub enum RegistryAnswer {
 }
 
 /// `GET /v1/node/all-networks`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
 pub struct AllNetworksQuery {
     /// Checked against the certificate.
+    #[param(value_type = String)]
     pub node: NodeId,
 }
 
 /// The answer to a networks request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworksResponse {
     /// `None`: nothing new in time; ask again.
@@ -446,7 +458,7 @@ pub struct NetworksResponse {
 }
 
 /// What a node is told of its networks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworksNews {
     /// Of the state that this was read from: what the node acknowledges.
@@ -455,4 +467,17 @@ pub struct NetworksNews {
     pub networks: BTreeMap<String, u64>,
     /// The documents that differ from what the node has.
     pub documents: Vec<NetworkDocument>,
+}
+
+/// `GET /v1/host/blobs/{digest}`.
+#[derive(Debug, Clone, PartialEq, Eq, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct BlobQuery {
+    /// The image that the blob belongs to.
+    #[param(value_type = String)]
+    pub image: Digest,
+    /// The offset of the first byte.
+    #[serde(default)]
+    pub from: u64,
 }

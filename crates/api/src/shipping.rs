@@ -12,13 +12,10 @@ pub struct MountRequest {
     /// The key of its volume in the stack.
     pub volume: String,
     /// The services that mount it, each with the path in the container.
-    #[schema(value_type = Vec<Vec<String>>)]
     pub targets: Vec<(ServiceName, String)>,
     /// The digest of `listing`.
-    #[schema(value_type = Option<String>)]
     pub digest: Option<Digest>,
     /// `None`: the path does not exist on the client.
-    #[schema(value_type = Option<Object>)]
     pub listing: Option<Listing>,
     /// The mount is writable, and has only files like `.gitkeep`.
     pub is_for_data: bool,
@@ -28,7 +25,6 @@ pub struct MountRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MountPreview {
     /// The cluster has these files already. For a missing path: the files of the last deploy.
-    #[schema(value_type = Option<Object>)]
     pub stored: Option<ShippedFiles>,
     /// The hosts with the volume, or with a task that mounts the path.
     pub hosts: Vec<MountHost>,
@@ -51,7 +47,6 @@ pub struct MountHost {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskPath {
     /// Id of the task.
-    #[schema(value_type = String)]
     pub task: TaskId,
     /// Absolute.
     pub path: String,
@@ -62,7 +57,6 @@ pub struct TaskPath {
 #[serde(deny_unknown_fields)]
 pub struct HostMountRequest {
     /// The new files.
-    #[schema(value_type = Option<Object>)]
     pub listing: Option<Listing>,
     /// The mount is writable, and has only files like `.gitkeep`.
     pub is_for_data: bool,
@@ -74,7 +68,6 @@ pub struct HostMountRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostMountPreview {
     /// The changes that the host would not apply.
-    #[schema(value_type = Vec<Object>)]
     pub conflicts: Vec<Conflict>,
     /// A container has written to the volume.
     pub is_written: bool,

@@ -16,7 +16,6 @@ pub struct StandbyView {
     pub node: Option<String>,
     /// That copy has every write before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
     pub taken_at: Option<Timestamp>,
     /// Why it is not updated or promoted, for people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -43,19 +42,17 @@ pub struct PromotedView {
     /// The name of its host.
     pub node: String,
     /// It has every write before this time.
-    #[schema(value_type = u64)]
     pub taken_at: Timestamp,
     /// The name of the former host, if that is a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_node: Option<String>,
     /// When that host was declared down.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
     pub down_since: Option<Timestamp>,
 }
 
 /// What happens to the containers of the volumes during a round.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RoundMode {
     /// They run. The copy is inconsistent.
@@ -74,23 +71,19 @@ pub enum RoundMode {
 #[serde(deny_unknown_fields)]
 pub struct OfferRoundRequest {
     /// The host that may have the changes.
-    #[schema(value_type = String)]
     pub to: NodeId,
     /// Random.
     pub round: u64,
     /// See [`RoundMode`].
-    #[schema(value_type = Object)]
     pub mode: RoundMode,
     /// By name. Other volumes of these names are not sent.
-    #[schema(value_type = Object)]
     pub expected: BTreeMap<String, VolumeIdentity>,
     /// The time until the next round. The host keeps the hashes of the blocks somewhat longer.
-    #[schema(value_type = u64)]
     pub interval: Milliseconds,
 }
 
 /// A volume as its host has it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OfferedVolume {
     /// Its id and generation.
     pub identity: VolumeIdentity,
@@ -102,7 +95,6 @@ pub struct OfferedVolume {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RoundOffer {
     /// By name.
-    #[schema(value_type = Object)]
     pub volumes: BTreeMap<String, OfferedVolume>,
     /// The last round that this host has sent to the other one, if it still has its hashes.
     pub base: Option<u64>,
@@ -113,7 +105,6 @@ pub struct RoundOffer {
 #[serde(deny_unknown_fields)]
 pub struct ReceiveRoundRequest {
     /// The host with the volumes.
-    #[schema(value_type = String)]
     pub from: NodeId,
     /// Its address.
     #[schema(value_type = String)]
@@ -123,7 +114,6 @@ pub struct ReceiveRoundRequest {
     /// The response of that host.
     pub offer: RoundOffer,
     /// A time before the offer. None: the round is [`RoundMode::Live`].
-    #[schema(value_type = Option<u64>)]
     pub taken_at: Option<Timestamp>,
     /// For the last round of a move: the copy becomes the volumes, with this generation.
     pub generation: Option<u64>,
@@ -155,7 +145,6 @@ pub struct HostPromoteRequest {
 #[serde(deny_unknown_fields)]
 pub struct ReleaseStandbyRequest {
     /// As the host has reported it. A copy that has changed since stays.
-    #[schema(value_type = Object)]
     pub copy: StandbyCopy,
     /// It becomes volumes with other names.
     pub keep_data: bool,

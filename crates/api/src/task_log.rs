@@ -14,7 +14,7 @@ use std::borrow::Cow;
 use std::pin::Pin;
 
 use bytes::{Buf as _, Bytes, BytesMut};
-use futures::{Stream, StreamExt as _};
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use stack_model::TaskId;
 
 use crate::ClientError;
@@ -138,11 +138,11 @@ fn take_lines(task: TaskId, buffer: &mut BytesMut) -> Result<LogBlock, String> {
 
 /// The output of a task as it comes, many lines at a time.
 pub struct TaskLog {
-    pub(crate) task: TaskId,
-    pub(crate) target: String,
-    pub(crate) is_records: bool,
-    pub(crate) stream: Pin<Box<dyn Stream<Item = Result<Bytes, ClientError>> + Send>>,
-    pub(crate) buffer: BytesMut,
+    task: TaskId,
+    target: String,
+    is_records: bool,
+    stream: Pin<Box<dyn Stream<Item = Result<Bytes, ClientError>> + Send>>,
+    buffer: BytesMut,
 }
 
 impl std::fmt::Debug for TaskLog {
@@ -156,6 +156,18 @@ impl std::fmt::Debug for TaskLog {
 }
 
 impl TaskLog {
+    /// Decodes a successful response of a log route.
+    #[must_use]
+    pub fn from_response(task: TaskId, response: reqwest::Response) -> Self {
+        let target = response.url().to_string();
+        let is_records = response.headers().get(http::header::CONTENT_TYPE).is_some_and(|kind| kind == LOG_RECORDS);
+        let url = target.clone();
+        let stream = response
+            .bytes_stream()
+            .map_err(move |source| ClientError::Unreachable { target: url.clone(), source: Box::new(source) });
+        Self { task, target, is_records, stream: Box::pin(stream), buffer: BytesMut::new() }
+    }
+
     /// The next lines; `None` when there are no more.
     ///
     /// # Errors

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stack_model::{AssignedTask, Contents, RegistryCredential, ServiceName, TaskId};
-use utoipa::{IntoParams, OpenApi, ToSchema};
+use utoipa::{IntoParams, ToSchema};
 
 use crate::error::ErrorBody;
 
@@ -13,21 +13,6 @@ pub mod frames;
 pub mod usage;
 
 pub use frames::{Frame, FrameError, FrameReader, Frames, ReadFrameError, WindowSize};
-
-#[derive(OpenApi)]
-#[openapi(components(schemas(
-    crate::views::LogLine,
-    ExecRequest,
-    AttachRequest,
-    AttachedView,
-    ForwardRequest,
-    RunRequest,
-    Ended,
-    PathView,
-    usage::HostUsage,
-    usage::NodeUsage
-)))]
-pub(crate) struct Schemas;
 
 /// What the streams of tasks are in both directions: [`frames`].
 pub const FRAMES: &str = "application/vnd.stack.frames";
@@ -170,7 +155,6 @@ pub struct ForwardRequest {
 #[serde(deny_unknown_fields)]
 pub struct RunRequest {
     /// Whose image, environment, networks, volumes, secrets and configs it has.
-    #[schema(value_type = String)]
     pub service: ServiceName,
     /// In place of the service's command. Empty: the service's.
     #[serde(default)]
@@ -202,7 +186,7 @@ pub struct RunRequest {
 }
 
 /// The content of the first frame of `POST /v1/host/run`. It has secrets in it.
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HostRunRequest {
     /// What the operator wants.

@@ -21,7 +21,6 @@ pub struct ClusterView {
     /// The state's revision at the controller that answers.
     pub revision: u64,
     /// The leader's node, if one is known.
-    #[schema(value_type = Option<String>)]
     pub leader: Option<NodeId>,
     /// The controllers.
     pub controllers: Vec<ControllerView>,
@@ -34,7 +33,6 @@ pub struct ClusterView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ControllerView {
     /// Its node.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// Its node's name.
     pub name: String,
@@ -53,10 +51,8 @@ pub struct MemberView {
     /// Id of the cluster.
     pub cluster_id: String,
     /// Who this host is now.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// What it may do.
-    #[schema(value_type = String)]
     pub role: NodeRole,
 }
 
@@ -73,7 +69,6 @@ pub struct LocalView {
     pub has_leader: bool,
     /// The start of the daemon. 0: it is of a release that did not say so.
     #[serde(default)]
-    #[schema(value_type = u64)]
     pub started_at: Timestamp,
 }
 
@@ -93,7 +88,6 @@ pub struct TokensView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeView {
     /// Id of the node.
-    #[schema(value_type = String)]
     pub id: NodeId,
     /// Unique among the nodes.
     pub name: String,
@@ -101,23 +95,18 @@ pub struct NodeView {
     #[schema(value_type = String)]
     pub address: SocketAddr,
     /// What it may do.
-    #[schema(value_type = String)]
     pub role: NodeRole,
     /// It is the leader.
     pub leader: bool,
     /// Whether it takes tasks.
-    #[schema(value_type = String)]
     pub availability: Availability,
     /// Whether it is heard.
-    #[schema(value_type = String)]
     pub readiness: Readiness,
     /// Since when.
-    #[schema(value_type = u64)]
     pub readiness_since: Timestamp,
     /// The user's labels.
     pub labels: BTreeMap<String, String>,
     /// What it says of itself.
-    #[schema(value_type = Object)]
     pub description: NodeDescription,
     /// How many tasks it has that have not ended.
     pub tasks: u32,
@@ -131,14 +120,12 @@ pub struct NodeView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceView {
     /// `stack/service`.
-    #[schema(value_type = String)]
     pub key: ServiceKey,
     /// `replicated` or `global`.
     pub mode: String,
     /// As in the stack file.
     pub image: String,
     /// What the tasks run.
-    #[schema(value_type = Option<String>)]
     pub digest: Option<Digest>,
     /// How many tasks it should have.
     pub desired: u32,
@@ -181,16 +168,12 @@ pub struct UnplacedView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskView {
     /// Id of the task.
-    #[schema(value_type = String)]
     pub id: TaskId,
     /// `stack/service`.
-    #[schema(value_type = String)]
     pub service: ServiceKey,
     /// The slot.
-    #[schema(value_type = Object)]
     pub slot: Slot,
     /// Id of the node.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// The node's name; its id where the node has left.
     pub node_name: String,
@@ -199,20 +182,16 @@ pub struct TaskView {
     /// As in the stack file.
     pub image: String,
     /// What it runs.
-    #[schema(value_type = Option<String>)]
     pub digest: Option<Digest>,
     /// Whether it should run.
-    #[schema(value_type = String)]
     pub desired: DesiredState,
     /// It is of the service's present version.
     pub current: bool,
     /// How far it has come.
-    #[schema(value_type = String)]
     pub phase: Phase,
     /// It serves.
     pub ready: bool,
     /// The verdict of its health check.
-    #[schema(value_type = Option<String>)]
     pub health: Option<Health>,
     /// How often its container was started again.
     pub restarts: u32,
@@ -229,10 +208,8 @@ pub struct TaskView {
     /// Published ports, as `8080->80/tcp`.
     pub ports: Vec<String>,
     /// Since when the phase and readiness are what they are, by its host's clock.
-    #[schema(value_type = u64)]
     pub since: Timestamp,
     /// When it was decided.
-    #[schema(value_type = u64)]
     pub created_at: Timestamp,
     /// The paths in its container with an anonymous volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -243,7 +220,6 @@ pub struct TaskView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StackView {
     /// Its name.
-    #[schema(value_type = String)]
     pub name: StackName,
     /// The revision that last changed it.
     pub revision: u64,
@@ -258,7 +234,6 @@ pub struct StackView {
     /// It is being removed.
     pub removing: bool,
     /// When its spec last changed.
-    #[schema(value_type = u64)]
     pub updated_at: Timestamp,
 }
 
@@ -268,7 +243,6 @@ pub struct StackDetail {
     /// As in the listing.
     pub stack: StackView,
     /// What is wanted.
-    #[schema(value_type = Object)]
     pub spec: StackSpec,
 }
 
@@ -291,7 +265,6 @@ pub struct ResolvedImage {
     /// As in the stack file.
     pub reference: String,
     /// What the tasks run.
-    #[schema(value_type = String)]
     pub digest: Digest,
     /// Where the answer came from.
     pub source: ImageSource,
@@ -362,7 +335,6 @@ pub struct PlanView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServicePlan {
     /// `stack/service`.
-    #[schema(value_type = String)]
     pub key: ServiceKey,
     /// In one word.
     pub action: PlanAction,
@@ -421,10 +393,8 @@ pub struct Written {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageView {
     /// The manifest's digest: what tasks are pinned to.
-    #[schema(value_type = String)]
     pub digest: Digest,
     /// The configuration's digest: Docker's image id.
-    #[schema(value_type = String)]
     pub id: Digest,
     /// Its names.
     pub references: Vec<String>,
@@ -442,17 +412,14 @@ pub struct ClusterImageView {
     /// Its name with a tag, or with the digest if it has no tag.
     pub reference: String,
     /// The digest of its manifest or index.
-    #[schema(value_type = String)]
     pub digest: Digest,
     /// The content that hosts keep for it, in bytes. Layers that another image has count in both.
     pub bytes: u64,
     /// The hosts with a copy.
     pub hosts: Vec<String>,
     /// A service that needs it.
-    #[schema(value_type = Option<String>)]
     pub service: Option<ServiceKey>,
     /// When it came, or got its last tag.
-    #[schema(value_type = u64)]
     pub changed_at: Timestamp,
 }
 
@@ -464,7 +431,6 @@ pub struct ImageTokenView {
     /// It may only pull.
     pub read_only: bool,
     /// When it was made.
-    #[schema(value_type = u64)]
     pub created_at: Timestamp,
 }
 
@@ -522,7 +488,6 @@ pub struct FindingView {
     /// `blob` or `layer`.
     pub part: String,
     /// Its digest.
-    #[schema(value_type = String)]
     pub digest: Digest,
     /// What is wrong with it.
     pub problem: String,
@@ -565,20 +530,16 @@ pub struct FileView {
     /// Its name in the cluster.
     pub name: String,
     /// The stack that brings it along; none: it was made by hand.
-    #[schema(value_type = Option<String>)]
     pub stack: Option<StackName>,
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// How much it holds, in bytes.
     pub bytes: u64,
     /// Names what it holds without telling it: another content has another.
-    #[schema(value_type = String)]
     pub content: ContentId,
     /// When it was made by hand.
-    #[schema(value_type = Option<u64>)]
     pub created_at: Option<Timestamp>,
     /// The stacks that use it.
-    #[schema(value_type = Vec<String>)]
     pub used_by: Vec<StackName>,
     /// What it says: of one config that is asked for, if it is text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -608,10 +569,8 @@ pub struct VolumeView {
     /// The names of the hosts that ran tasks with it, and still have it.
     pub nodes: Vec<String>,
     /// The services that have it now.
-    #[schema(value_type = Vec<String>)]
     pub services: Vec<ServiceKey>,
     /// The services among them whose only task must run on one host, by that host's name.
-    #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub bound: BTreeMap<String, Vec<ServiceKey>>,
     /// The names of the hosts with the only copy of data that a service needs, also one without tasks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -644,7 +603,6 @@ pub struct NetworkView {
     /// The VXLAN network identifier.
     pub vni: u32,
     /// Whose it is; `None`: made by hand.
-    #[schema(value_type = Option<String>)]
     pub stack: Option<StackName>,
     /// IPv4 first.
     pub subnets: Vec<String>,
@@ -743,7 +701,6 @@ pub struct NetworkServiceView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NetworkTaskView {
     /// Id of the task.
-    #[schema(value_type = String)]
     pub task: TaskId,
     /// `STACK/SERVICE`.
     pub service: String,
@@ -756,7 +713,7 @@ pub struct NetworkTaskView {
 }
 
 /// Where output came from.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OutputStream {
     /// Standard output, and both when there is a terminal.
@@ -769,12 +726,10 @@ pub enum OutputStream {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LogLine<'a> {
     /// Id of the task.
-    #[schema(value_type = String)]
     pub task: TaskId,
     /// Nanoseconds since the Unix epoch, by its host's clock.
     pub time_nanoseconds: u64,
     /// `stdout` or `stderr`.
-    #[schema(value_type = String)]
     pub stream: OutputStream,
     /// Without the line's end; bytes that are no UTF-8 are replaced.
     #[schema(value_type = String)]

@@ -114,7 +114,6 @@ pub struct RestoredVolumeView {
     pub replaced: Option<String>,
     /// The services that were stopped for the restore, and start again.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[schema(value_type = Vec<String>)]
     pub restarted: Vec<ServiceKey>,
 }
 
@@ -132,7 +131,6 @@ pub struct MoveVolumeRequest {
 #[serde(deny_unknown_fields)]
 pub struct OfferVolumeRequest {
     /// The host that may have the data.
-    #[schema(value_type = String)]
     pub to: NodeId,
     /// The revision of the command that began the move.
     pub generation: u64,
@@ -152,7 +150,6 @@ pub struct TransferQuery {
 #[serde(deny_unknown_fields)]
 pub struct FetchVolumeRequest {
     /// The host with the data.
-    #[schema(value_type = String)]
     pub from: NodeId,
     /// Its address.
     #[schema(value_type = String)]
@@ -170,21 +167,16 @@ pub struct SaveVolumeRequest {
     /// The begin of its name. The time follows.
     pub stem: String,
     /// Its time in the schedule. A backup of this time that is there already is complete.
-    #[schema(value_type = u64)]
     pub due: Timestamp,
     /// The place of the backups, and their number.
-    #[schema(value_type = Object)]
     pub spec: BackupSpec,
     /// The content of the secret that `spec` names.
-    #[schema(value_type = Option<String>)]
     pub key: Option<Content>,
     /// The task that runs the commands of `spec`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub task: Option<TaskId>,
     /// Another volume of the name is not backed up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Object>)]
     pub expected: Option<VolumeIdentity>,
 }
 
@@ -192,14 +184,12 @@ pub struct SaveVolumeRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LastBackupView {
     /// Its time in the schedule.
-    #[schema(value_type = u64)]
     pub due: Timestamp,
     /// The reason, for people, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// After a failure, the time of the last backup that succeeded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<u64>)]
     pub succeeded: Option<Timestamp>,
 }
 
@@ -211,7 +201,6 @@ pub struct VolumeMoveView {
     /// The name of the host that gets it.
     pub to: String,
     /// Begin of the move.
-    #[schema(value_type = u64)]
     pub since: Timestamp,
     /// `pre-copies its data`, `stops its tasks`, `copies its data`.
     pub step: String,
@@ -247,7 +236,6 @@ pub struct VolumeUserView {
     pub container: String,
     /// The task that it belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<String>)]
     pub task: Option<TaskId>,
     /// Its state.
     pub state: VolumeUserState,
@@ -273,10 +261,8 @@ pub struct HostVolumeView {
     /// Its labels.
     pub labels: BTreeMap<String, String>,
     /// Creation on this host.
-    #[schema(value_type = u64)]
     pub created_at: Timestamp,
     /// The last start or end of a container with it.
-    #[schema(value_type = Option<u64>)]
     pub last_used_at: Option<Timestamp>,
     /// Bytes of its files on the disk. None: counting takes too long.
     pub size_bytes: Option<u64>,
@@ -288,10 +274,8 @@ pub struct HostVolumeView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeTaskView {
     /// Its id.
-    #[schema(value_type = String)]
     pub id: TaskId,
     /// Its service.
-    #[schema(value_type = String)]
     pub service: ServiceKey,
     /// The name of its host.
     pub node: String,
@@ -326,13 +310,10 @@ pub struct VolumeDetail {
     /// Bytes on all hosts that answered.
     pub size_bytes: Option<u64>,
     /// The last start or end of a container with it.
-    #[schema(value_type = Option<u64>)]
     pub last_used_at: Option<Timestamp>,
     /// The services with it.
-    #[schema(value_type = Vec<String>)]
     pub services: Vec<ServiceKey>,
     /// The services among them whose only task must run on one host, by that host's name.
-    #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub bound: BTreeMap<String, Vec<ServiceKey>>,
     /// The tasks with it that have not ended.
     pub tasks: Vec<VolumeTaskView>,
@@ -358,14 +339,12 @@ pub struct UnusedVolumeView {
     /// Its name on the host.
     pub name: String,
     /// Id of the host.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// Name of the host.
     pub node_name: String,
     /// Bytes of its files on the disk. None: counting takes too long.
     pub size_bytes: Option<u64>,
     /// The last start or end of a container with it.
-    #[schema(value_type = Option<u64>)]
     pub last_used_at: Option<Timestamp>,
 }
 

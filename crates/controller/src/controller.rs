@@ -14,7 +14,7 @@ use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::control::Control;
-use crate::http::{self, Context, ImageResolver, Verified};
+use crate::http;
 use crate::identity::authority::{self, Authority, IssueError, Subject};
 use crate::identity::join::{Candidate, JoinError, JoinTarget, join};
 use crate::identity::{Credentials, CredentialsError, JoinToken, NodeIdentity, renewal};
@@ -22,6 +22,7 @@ use crate::mesh::Mesh;
 use crate::metrics::Metrics;
 use crate::raft::renewed::SalvageError;
 use crate::raft::types::Member;
+use crate::service::{ImageResolver, ServiceLayer};
 use crate::store::{self, Clock, OpenStoreError, ProposeError, Store, StoreConfig};
 use crate::tuning::Tuning;
 
@@ -80,6 +81,7 @@ fn stay_certified(store: &Store, credentials: &Credentials, state_directory: &Pa
 #[derive(Debug)]
 pub struct Controller {
     store: Store,
+    service: ServiceLayer,
     router: axum::Router,
     metrics: Arc<Metrics>,
     stop: CancellationToken,
@@ -119,9 +121,9 @@ impl Controller {
             }
         });
         let (control, task) = Control::start(store.clone(), Arc::clone(&metrics), stop.clone());
-        let context =
-            Context { store: store.clone(), resolver: config.resolver, control, verified: Verified::default() };
-        Ok(Self { store, router: http::router(context), metrics, stop, control: Mutex::new(Some(task)) })
+        let service = ServiceLayer::new(store.clone(), config.resolver, control);
+        let router = http::router(&service, &store);
+        Ok(Self { store, service, router, metrics, stop, control: Mutex::new(Some(task)) })
     }
 
     /// All routes of this controller: to be merged with the host's own and served by
@@ -136,6 +138,12 @@ impl Controller {
     /// When it cannot be written.
     pub fn metrics(&self) -> Result<String, std::fmt::Error> {
         self.metrics.render(&self.store)
+    }
+
+    /// The operations on the cluster, for adapters in this process.
+    #[must_use]
+    pub const fn service(&self) -> &ServiceLayer {
+        &self.service
     }
 
     /// The replicated state.

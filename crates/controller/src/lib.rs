@@ -9,6 +9,7 @@ pub mod mesh;
 pub mod metrics;
 pub mod raft;
 pub mod recovery;
+pub mod service;
 pub mod signatures;
 pub mod store;
 pub mod trouble;
@@ -17,7 +18,7 @@ pub mod tuning;
 pub use controller::{
     BootstrapError, Controller, ControllerConfig, FirstHost, JoinClusterError, StartError, bootstrap, join_cluster,
 };
-pub use http::{ImageResolver, ResolveImageError};
 pub use identity::{Credentials, JoinTarget, NodeIdentity, Peer};
+pub use service::{ImageResolver, ResolveImageError};
 pub use store::Store;
 pub use tuning::Tuning;

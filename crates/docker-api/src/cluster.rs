@@ -2,20 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
+use axum::Router;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::stream::BoxStream;
 use ipnet::IpNet;
 use serde_json::Value;
-use stack_api::TaskLog;
-use stack_api::bodies::LogQuery;
-use stack_api::routes::Route;
-use stack_model::{NodeId, TaskId};
-use stack_planner::State;
+use stack_routing::any;
+use tokio::sync::broadcast;
+
+use crate::encode::event::Message;
+use crate::error::ApiError;
 
 /// What this host is in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -89,123 +87,83 @@ pub enum ClusterError {
     Unreachable(String),
 }
 
-/// This host as a member.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Membership {
-    /// Its id.
-    pub node: NodeId,
-    /// Its address for other hosts.
-    pub address: Option<SocketAddr>,
-    /// Controllers that it knows.
-    pub controllers: Vec<SocketAddr>,
-}
+/// Past events, and a receiver of all later ones.
+pub type ClusterEvents = (Vec<Message>, broadcast::Receiver<Arc<[Message]>>);
 
-/// The state of the cluster, as a controller has it.
-#[derive(Debug, Clone)]
-pub struct Sight {
-    /// All that the controllers agree on.
-    pub state: Arc<State>,
-    /// This host.
-    pub node: NodeId,
-    /// The leader, if there is one.
-    pub leader: Option<NodeId>,
-}
-
-/// A request to the cluster's own API, with the rights of whoever may open the socket.
-#[derive(Debug, Clone)]
-pub struct Call {
-    /// The route.
-    pub route: Route,
-    /// The variable parts of its path.
-    pub names: Vec<String>,
-    /// The query, an object.
-    pub query: Option<Value>,
-    /// The body.
-    pub body: Option<Value>,
-    /// An answer that takes longer is a failure.
-    pub patience: Duration,
-}
-
-/// The cluster, to the API.
+/// The cluster of this host. `stack-swarm` implements it.
 pub trait Cluster: fmt::Debug + Send + Sync {
-    /// What this host is in it.
+    /// The role of this host.
     fn part(&self) -> BoxFuture<'_, Part>;
 
-    /// This host as a member. None: there is no cluster.
-    fn membership(&self) -> BoxFuture<'_, Option<Membership>>;
+    /// The Swarm routes, without a version prefix.
+    fn routes(&self) -> Router;
 
-    /// All networks between hosts.
+    /// The field `Swarm` of `/info`. `None`: the host is in no cluster.
+    fn info(&self) -> BoxFuture<'_, Option<Value>>;
+
+    /// The events of the scope `swarm` since a time in nanoseconds.
+    fn events(&self, since: u64) -> ClusterEvents;
+
+    /// All overlay networks.
     fn networks(&self) -> BoxFuture<'_, Result<Vec<ClusterNetwork>, ClusterError>>;
 
-    /// Makes a network. Only asked on a controller.
+    /// Only called on a controller.
     fn make_network(&self, network: NewClusterNetwork) -> BoxFuture<'_, Result<(), ClusterError>>;
 
-    /// Removes a network. Only asked on a controller.
+    /// Only called on a controller.
     fn remove_network(&self, name: String) -> BoxFuture<'_, Result<(), ClusterError>>;
 
-    /// The state of the cluster, with all that was acknowledged before. Only asked on a controller.
-    fn look(&self) -> BoxFuture<'_, Result<Sight, ClusterError>>;
+    /// Waits while only stopping tasks use a network. Returns whether the network still exists.
+    fn wait_for_network_users<'a>(&'a self, name: &'a str) -> BoxFuture<'a, bool>;
 
-    /// The last state that this controller knows. Needs no majority.
-    fn glance(&self) -> BoxFuture<'_, Result<Sight, ClusterError>>;
-
-    /// The states of this host's controller, whenever it has one, until the daemon ends.
-    fn states(&self) -> BoxStream<'static, Arc<State>>;
-
-    /// Asks the cluster's own API.
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Value, ClusterError>>;
-
-    /// The output of a task on any host. Only asked on a controller.
-    fn task_log(&self, task: TaskId, query: LogQuery) -> BoxFuture<'_, Result<TaskLog, ClusterError>>;
+    /// Whether a missing network was removed together with its stack, which `docker stack rm` does not expect. True only once.
+    fn was_removed_with_stack(&self, network_id: &str) -> bool;
 }
 
-fn none<T: Send + 'static>(what: &str) -> BoxFuture<'static, Result<T, ClusterError>> {
-    std::future::ready(Err(ClusterError::NotFound(format!("there is no cluster: {what}")))).boxed()
-}
-
-/// There is no cluster.
+/// For an engine that never joins a cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoCluster;
+
+fn not_a_member() -> BoxFuture<'static, Result<(), ClusterError>> {
+    std::future::ready(Err(ClusterError::NotFound("this host is in no cluster".to_owned()))).boxed()
+}
 
 impl Cluster for NoCluster {
     fn part(&self) -> BoxFuture<'_, Part> {
         std::future::ready(Part::None).boxed()
     }
 
-    fn membership(&self) -> BoxFuture<'_, Option<Membership>> {
+    fn routes(&self) -> Router {
+        let roots = ["swarm", "nodes", "services", "tasks", "secrets", "configs"];
+        let paths = roots.into_iter().flat_map(|root| [format!("/{root}"), format!("/{root}/{{*rest}}")]);
+        paths.fold(Router::new(), |router, path| router.route(&path, any(async || ApiError::NoManager)))
+    }
+
+    fn info(&self) -> BoxFuture<'_, Option<Value>> {
         std::future::ready(None).boxed()
+    }
+
+    fn events(&self, _since: u64) -> ClusterEvents {
+        (Vec::new(), broadcast::channel(1).1)
     }
 
     fn networks(&self) -> BoxFuture<'_, Result<Vec<ClusterNetwork>, ClusterError>> {
         std::future::ready(Ok(Vec::new())).boxed()
     }
 
-    fn make_network(&self, network: NewClusterNetwork) -> BoxFuture<'_, Result<(), ClusterError>> {
-        std::future::ready(Err(ClusterError::NotFound(format!("no cluster makes the network {}", network.name))))
-            .boxed()
+    fn make_network(&self, _network: NewClusterNetwork) -> BoxFuture<'_, Result<(), ClusterError>> {
+        not_a_member()
     }
 
-    fn remove_network(&self, name: String) -> BoxFuture<'_, Result<(), ClusterError>> {
-        std::future::ready(Err(ClusterError::NotFound(format!("network {name} not found")))).boxed()
+    fn remove_network(&self, _name: String) -> BoxFuture<'_, Result<(), ClusterError>> {
+        not_a_member()
     }
 
-    fn look(&self) -> BoxFuture<'_, Result<Sight, ClusterError>> {
-        none("it has no state")
+    fn wait_for_network_users<'a>(&'a self, _name: &'a str) -> BoxFuture<'a, bool> {
+        std::future::ready(false).boxed()
     }
 
-    fn glance(&self) -> BoxFuture<'_, Result<Sight, ClusterError>> {
-        self.look()
-    }
-
-    fn states(&self) -> BoxStream<'static, Arc<State>> {
-        Box::pin(futures::stream::empty())
-    }
-
-    fn call(&self, call: Call) -> BoxFuture<'_, Result<Value, ClusterError>> {
-        none(call.route.summary)
-    }
-
-    fn task_log(&self, _task: TaskId, _query: LogQuery) -> BoxFuture<'_, Result<TaskLog, ClusterError>> {
-        none("it has no tasks")
+    fn was_removed_with_stack(&self, _network_id: &str) -> bool {
+        false
     }
 }

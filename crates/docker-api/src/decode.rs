@@ -148,7 +148,7 @@ impl Parameters {
     /// The signal that is named, by its name or number.
     pub fn signal(&self, name: &'static str) -> Result<Option<i32>, DecodeError> {
         let number = |value: &str| {
-            stack_engine::container::signal_number(value).ok_or_else(|| DecodeError::Signal { value: short(value) })
+            stack_oci::linux::signal_number(value).ok_or_else(|| DecodeError::Signal { value: short(value) })
         };
         self.text(name).map(number).transpose()
     }
@@ -294,7 +294,7 @@ impl WaitCondition {
 /// The signal of `kill`: SIGKILL unless said otherwise.
 pub fn signal(parameters: &Parameters) -> Result<i32, DecodeError> {
     let value = parameters.text("signal").unwrap_or("KILL");
-    stack_engine::container::signal_number(value).ok_or_else(|| DecodeError::Signal { value: short(value) })
+    stack_oci::linux::signal_number(value).ok_or_else(|| DecodeError::Signal { value: short(value) })
 }
 
 #[cfg(test)]

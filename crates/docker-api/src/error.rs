@@ -25,7 +25,6 @@ use crate::decode::DecodeError;
 use crate::decode::create::CreationError;
 use crate::decode::image::ImageRequestError;
 use crate::detach::DetachKeysError;
-use crate::swarm::refused::Refused;
 use crate::version::VersionError;
 
 /// Why a request was refused. The texts are the ones that Docker's clients know.
@@ -60,8 +59,8 @@ pub enum ApiError {
         what: String,
     },
     /// A request about the cluster.
-    #[error(transparent)]
-    Swarm(#[from] Refused),
+    #[error("{message}")]
+    Swarm { status: StatusCode, message: String },
     /// A network between hosts that is for stacks alone.
     #[error(
         "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
@@ -442,7 +441,7 @@ impl ApiError {
             Self::Build(BuildError::NotSupported { .. }) => StatusCode::NOT_IMPLEMENTED,
             Self::Build(_) => StatusCode::INTERNAL_SERVER_ERROR,
             Self::NoManager | Self::WorkerNode => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Swarm(refused) => refused.status(),
+            Self::Swarm { status, .. } => *status,
             Self::ReadOnly { .. } => StatusCode::FORBIDDEN,
             Self::NotAttachable { .. } => StatusCode::FORBIDDEN,
             Self::Cluster(error) => match error {
@@ -726,7 +725,7 @@ impl IntoResponse for ApiError {
     fn into_response(self) -> Response {
         let (status, message) = (self.status(), self.full_text());
         if status.is_server_error()
-            && !matches!(self, Self::NotSupported { .. } | Self::NoManager | Self::WorkerNode | Self::Swarm(_))
+            && !matches!(self, Self::NotSupported { .. } | Self::NoManager | Self::WorkerNode | Self::Swarm { .. })
         {
             tracing::warn!(%status, message, "a request of a Docker client failed");
         }

@@ -2,24 +2,23 @@
 //!
 //! `version` negotiates, `decode` and `select` read requests, `encode` and `frame` write answers (all pure). `routes` calls the
 //! engine, `error` has the refusals. `surface` answers for routes that Docker has and this daemon does not serve, so no client
-//! mistakes them for an empty result.
+//! mistakes them for an empty result. The Swarm routes are in `stack-swarm`, which uses the public codecs of this crate.
 
 mod cluster;
-mod decode;
+pub mod decode;
 mod detach;
-mod encode;
+pub mod encode;
 mod error;
-mod frame;
+pub mod frame;
 mod host;
 mod leftover;
 mod lineage;
 mod listener;
-mod names;
+pub mod names;
 mod reading;
 mod routes;
 mod select;
 mod surface;
-mod swarm;
 mod top;
 mod version;
 
@@ -35,12 +34,11 @@ use stack_buildkit::Buildkit;
 use stack_engine::Engine;
 use tower::ServiceExt as _;
 
-pub use crate::cluster::{
-    Call, Cluster, ClusterError, ClusterNetwork, Membership, NewClusterNetwork, NoCluster, Part, Sight,
-};
-use crate::error::ApiError;
+pub use crate::cluster::{Cluster, ClusterError, ClusterEvents, ClusterNetwork, NewClusterNetwork, NoCluster, Part};
+pub use crate::error::ApiError;
 pub use crate::listener::{Connection, DockerListener};
-pub use crate::reading::read_only;
+pub use crate::reading::{ReadOnly, read_only};
+pub use crate::routes::Name;
 
 /// What the daemon says about itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -66,9 +64,6 @@ struct Daemon {
     buildkit: Buildkit,
     info: Arc<DaemonInfo>,
     cluster: Arc<dyn Cluster>,
-    answers: routes::Answers,
-    departed: routes::Departed,
-    journal: routes::Journal,
 }
 
 /// The API over an engine, for a local socket that only administrators may open: whoever can speak to it commands the host.
@@ -78,16 +73,7 @@ pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc
     let buildkit = Buildkit::new(builder.clone(), daemon.version.clone());
     let grpc = buildkit.routes().into_axum_router();
     let asked = Arc::clone(&cluster);
-    let routes = routes::routes().with_state(Daemon {
-        engine,
-        builder,
-        buildkit,
-        info: Arc::new(daemon),
-        journal: routes::Journal::follow(cluster.states()),
-        cluster,
-        departed: routes::Departed::default(),
-        answers: routes::Answers::default(),
-    });
+    let routes = routes::routes(Daemon { engine, builder, buildkit, info: Arc::new(daemon), cluster });
     Router::new().fallback(move |request: Request| {
         let (routes, server, cluster) = (routes.clone(), server.clone(), Arc::clone(&asked));
         let grpc = is_grpc(&request).then(|| grpc.clone());

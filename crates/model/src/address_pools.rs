@@ -4,6 +4,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// A smaller subnet has no room for a host, a service and its tasks.
 const MAX_SUBNET_SIZE: u8 = 29;
@@ -15,10 +16,11 @@ const RESERVED: [Ipv4Net; 3] = [
 ];
 
 /// Where overlay networks without a subnet of their own get one. Chosen when the cluster is created.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddressPools {
     /// In the order of use.
+    #[schema(value_type = Vec<String>)]
     pub pools: Vec<Ipv4Net>,
     /// The prefix length of each subnet.
     pub subnet_size: u8,

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use utoipa::ToSchema;
 
 use crate::files::Contents;
 use crate::id::{NodeId, TaskId};
@@ -14,7 +15,7 @@ use crate::network::AssignedNetwork;
 use crate::task::{Slot, TaskSpec};
 
 /// Whether a task should run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DesiredState {
     /// It should.
@@ -24,7 +25,7 @@ pub enum DesiredState {
 }
 
 /// One task of an assignment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AssignedTask {
     /// Whose replica it is.
@@ -43,6 +44,7 @@ pub struct AssignedTask {
     pub claim: Option<VolumeClaim>,
     /// Its addresses on each of its networks, by the network's full name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
     /// The user's request that this comes of, for the log.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -50,7 +52,7 @@ pub struct AssignedTask {
 }
 
 /// A name and a password for a registry, for the hosts that need it. Not printed by `Debug`.
-#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegistryCredential {
     /// The name.
@@ -66,7 +68,7 @@ impl std::fmt::Debug for RegistryCredential {
 }
 
 /// All that one host shall do. A task that is not in it is removed from the host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
     /// Id of the node.

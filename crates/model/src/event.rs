@@ -3,6 +3,7 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::id::{NodeId, TaskId};
 use crate::name::{ServiceKey, StackName};
@@ -10,7 +11,7 @@ use crate::task::{Phase, Slot};
 use crate::time::Timestamp;
 
 /// One thing that happened.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
     /// The revision of the state that shows it first. Several events may have the same one.
     pub revision: u64,
@@ -22,7 +23,7 @@ pub struct Event {
 }
 
 /// To whom something happened, and what.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum EventKind {
     /// A stack.
@@ -126,7 +127,7 @@ pub enum EventKind {
 }
 
 /// What happened to something that users make.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
     /// It is new.
@@ -144,7 +145,7 @@ pub enum Action {
 }
 
 /// How the update of a service stands.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateProgress {
     /// Its tasks are being replaced.
@@ -160,7 +161,7 @@ pub enum UpdateProgress {
 }
 
 /// What happened to a host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeAction {
     /// It is a new member.

@@ -7,10 +7,11 @@ use std::str::FromStr;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
+use utoipa::ToSchema;
 
 /// Which of the two kinds a file is. They differ in where they are in a container, and in whether anybody is shown what
 /// they hold.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileKind {
     /// Nobody is shown what it holds.
@@ -46,7 +47,8 @@ impl fmt::Display for FileKind {
 }
 
 /// What a file holds. `Debug` does not print it; written as base64.
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq, utoipa::ToSchema)]
+#[schema(value_type = String)]
 pub struct Content(pub Vec<u8>);
 
 impl Content {
@@ -76,7 +78,7 @@ impl<'de> Deserialize<'de> for Content {
 
 /// Names what a file holds without telling it: equal for equal contents of one kind in one cluster, and nobody without the
 /// cluster's key can find out by trying. 64 hexadecimal digits.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, ToSchema)]
 #[serde(transparent)]
 pub struct ContentId(String);
 
@@ -118,7 +120,7 @@ impl<'de> Deserialize<'de> for ContentId {
 pub type Contents = BTreeMap<ContentId, Content>;
 
 /// One secret or config of a stack, by its key there.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SharedFile {
     /// The name in the cluster; `STACK_KEY` unless said otherwise.
@@ -139,7 +141,7 @@ pub struct SharedFile {
 }
 
 /// A secret or config in a container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileReference {
     /// Its key in the stack.
@@ -162,7 +164,7 @@ const fn readable() -> u32 {
 }
 
 /// A secret or config in the container of a task.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskFile {
     /// Its kind.
@@ -179,7 +181,7 @@ pub struct TaskFile {
 }
 
 /// What the files of a stack hold, by their keys there: what a deploy brings along.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileContents {
     /// Of its secrets.

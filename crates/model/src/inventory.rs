@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::time::Timestamp;
 
 /// Tells a volume from others of the same name.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeIdentity {
     /// Random. `None` in an expectation: no host has reported it yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -26,7 +27,7 @@ impl VolumeIdentity {
 }
 
 /// The named volumes of a host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Inventory {
     /// By name.
     pub volumes: BTreeMap<String, VolumeIdentity>,
@@ -39,7 +40,7 @@ pub struct Inventory {
 }
 
 /// A copy of volumes of another host.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StandbyCopy {
     /// By name, as they were at its last round.
     pub volumes: BTreeMap<String, VolumeIdentity>,
@@ -49,7 +50,7 @@ pub struct StandbyCopy {
 }
 
 /// The conditions for the start of a task that is the only writer of its volumes.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeClaim {
     /// The host gives the task's volumes this generation.
     pub generation: u64,

@@ -3,6 +3,7 @@
 
 pub mod address_pools;
 pub mod assignment;
+pub mod constraint;
 pub mod event;
 pub mod files;
 pub mod format;
@@ -23,6 +24,7 @@ mod stamp;
 pub mod swarm;
 pub mod task;
 pub mod time;
+pub mod validation;
 
 pub use assignment::{AssignedTask, Assignment, DesiredState, RegistryCredential};
 pub use files::{Content, ContentId, Contents, FileContents, FileKind, FileReference, SharedFile, TaskFile};
@@ -39,7 +41,7 @@ pub use placeholders::Placeholders;
 pub use report::{HostState, Report, TaskStatus};
 pub use spec::{ContainerSpec, ServiceSpec, StackSpec};
 pub use stack_oci::{
-    Digest, Hasher, Health, ManifestSummary, Platform, Reference, registry_name, registry_of, signature,
+    Digest, Hasher, Health, ManifestSummary, Platform, Reference, linux, registry_name, registry_of, signature,
 };
 pub use stamp::Stamp;
 pub use task::{Phase, Slot, Task, TaskSpec};

@@ -1,9 +1,10 @@
 //! Pure. Limits and weights that only the host of a container uses, not the planner.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Limits and weights of a container that nobody plans with. `None` is the host's own.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FineLimits {
     /// Weight against others when processors are short, from 2 to 262144; 1024 is the usual one.
@@ -38,7 +39,7 @@ impl FineLimits {
 }
 
 /// The weight of access to one block device.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BlockDeviceWeight {
     /// On the host: `/dev/sda`.
@@ -48,7 +49,7 @@ pub struct BlockDeviceWeight {
 }
 
 /// The most that may be done with one block device.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BlockDeviceLimit {
     /// On the host: `/dev/sda`.
@@ -60,7 +61,7 @@ pub struct BlockDeviceLimit {
 }
 
 /// What of the access to a block device is limited.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BlockLimitKind {
     /// Bytes read.

@@ -22,7 +22,8 @@ pub struct NameError {
 macro_rules! name {
     ($(#[$doc:meta])* $name:ident, $kind:literal, $check:path) => {
         $(#[$doc])*
-        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
+        #[schema(value_type = String)]
         pub struct $name(String);
 
         impl $name {
@@ -119,6 +120,14 @@ fn service_rule(text: &str) -> Result<(), &'static str> {
     }
 }
 
+impl StackName {
+    /// The name in the cluster of a network, volume, secret or config of this stack: the one that it is given, or `STACK_KEY`.
+    #[must_use]
+    pub fn full_name(&self, given: Option<&String>, key: &str) -> String {
+        given.cloned().unwrap_or_else(|| format!("{self}_{key}"))
+    }
+}
+
 /// A service of the cluster: its stack and its name in it. Printed and serialised as `stack/service`, which is
 /// unambiguous because no name may have a `/`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -128,6 +137,15 @@ pub struct ServiceKey {
     /// Its key in the stack file.
     pub service: ServiceName,
 }
+
+impl utoipa::PartialSchema for ServiceKey {
+    fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+        let string = utoipa::openapi::ObjectBuilder::new().schema_type(utoipa::openapi::Type::String);
+        string.description(Some("A service of the cluster: `stack/service`.")).into()
+    }
+}
+
+impl utoipa::ToSchema for ServiceKey {}
 
 impl ServiceKey {
     /// A short name for it in Docker's API: 25 characters, always the same for one key.

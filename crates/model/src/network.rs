@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::id::{NodeId, TaskId};
 use crate::name::ServiceKey;
@@ -14,7 +15,7 @@ use crate::task::Slot;
 use crate::time::{Milliseconds, Timestamp};
 
 /// A network as one host is on it: enough to make it, without anybody else there. Part of the host's assignment.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AssignedNetwork {
     /// The revision that made the network: one that was removed and made again under the same name has another.
@@ -22,6 +23,7 @@ pub struct AssignedNetwork {
     /// The VXLAN network identifier, 24 bits, unique in the cluster.
     pub vni: u32,
     /// The host's own addresses with the subnets' lengths, IPv4 first: its containers' gateways.
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpNet>,
     /// No way out of it.
     pub internal: bool,
@@ -34,7 +36,7 @@ pub struct AssignedNetwork {
 
 /// Everybody on one network: whole, with a generation. Each host on the network has it, and answers names, balances and
 /// forwards from it alone.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkDocument {
     /// The network's full name.
@@ -55,28 +57,31 @@ pub struct NetworkDocument {
 }
 
 /// A container on a network that belongs to no stack.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkGuest {
     /// Where it runs.
     pub node: NodeId,
     /// Its addresses there, IPv4 first.
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// What it is called there; the first is what its addresses are called.
     pub names: Vec<String>,
 }
 
 /// What a host wants for one of its containers on a network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Wish {
     /// What it is to be called there.
     pub names: Vec<String>,
     /// Its address; `None`: a free one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub address: Option<Ipv4Addr>,
     /// Its IPv6 address; `None`: the one that goes with the other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub address6: Option<Ipv6Addr>,
 }
 
@@ -85,22 +90,25 @@ pub struct Wish {
 pub type GuestWishes = BTreeMap<String, BTreeMap<String, Wish>>;
 
 /// What a host hears of one of them.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum GuestAnswer {
     /// It has these, IPv4 first.
+    #[schema(value_type = Vec<String>)]
     Addresses(Vec<IpAddr>),
     /// It cannot be there: why.
     Refused(String),
 }
 
 /// One host on a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkHost {
     /// Where the host is, between hosts.
+    #[schema(value_type = String)]
     pub underlay: IpAddr,
     /// Its own addresses on the network.
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// What a packet from it may have between hosts, in bytes; `None`: it does not know.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -111,7 +119,7 @@ pub struct NetworkHost {
 }
 
 /// Whether a task is sent anything new.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointState {
     /// It does not serve yet, or not now.
@@ -123,7 +131,7 @@ pub enum EndpointState {
 }
 
 /// One task on a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkEndpoint {
     /// Whose replica it is.
@@ -133,6 +141,7 @@ pub struct NetworkEndpoint {
     /// Where it runs.
     pub node: NodeId,
     /// Its addresses there, IPv4 first.
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// Whether it is sent anything new.
     pub state: EndpointState,
@@ -142,10 +151,11 @@ pub struct NetworkEndpoint {
 }
 
 /// One service on a network.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkService {
     /// Its virtual addresses there, IPv4 first; it has them in every endpoint mode.
+    #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
     /// What its own name means.
     pub endpoint_mode: EndpointMode,

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::id::NodeId;
 use crate::name::RequestId;
@@ -12,7 +13,7 @@ use crate::stamp::Stamp;
 use crate::time::Timestamp;
 
 /// What a node may do in the cluster.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRole {
     /// Runs tasks and holds a copy of the cluster's state.
@@ -33,7 +34,7 @@ impl NodeRole {
 }
 
 /// Whether new tasks may be placed on a node. Written by the user.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Availability {
     /// Takes tasks.
@@ -58,7 +59,7 @@ impl Availability {
 }
 
 /// Whether the leader hears from a node. Written by the leader's liveness watch.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Readiness {
     /// It reports in time.
@@ -106,7 +107,7 @@ pub const COPIES_BLOCKS: u32 = 9;
 pub const PROTOCOL: u32 = 9;
 
 /// What a node says of itself when it registers. Written by its agent.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeDescription {
     /// The host's own name.
     pub hostname: String,
@@ -125,6 +126,7 @@ pub struct NodeDescription {
     /// What the host reaches otherwise than by the networks between hosts: its own subnets and routes, but no default
     /// route. A network's subnet must not meet one.
     #[serde(default)]
+    #[schema(value_type = Vec<String>)]
     pub routes: Vec<IpNet>,
     /// Labels from the host's own configuration file (`engine.labels.*`).
     #[serde(default)]
@@ -147,7 +149,7 @@ pub struct NodeDescription {
 }
 
 /// How a host takes part in encrypted networks, as it says itself.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeEncryption {
     /// Grows with every change of the keys.
@@ -160,7 +162,7 @@ pub struct NodeEncryption {
 }
 
 /// A key by which others send to a host.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TunnelKey {
     /// Of WireGuard: 32 bytes in base64.

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use stack_oci::Health;
+use utoipa::ToSchema;
 
 use crate::assignment::Assignment;
 use crate::id::{NodeId, TaskId};
@@ -14,7 +15,7 @@ use crate::task::Phase;
 use crate::time::Timestamp;
 
 /// What a host saw of one task.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskStatus {
     /// Only moves forward.
     pub phase: Phase,
@@ -85,7 +86,7 @@ impl TaskStatus {
 }
 
 /// What a host says of all its tasks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Report {
     /// Who says it; checked against the certificate.
@@ -100,7 +101,7 @@ pub struct Report {
 }
 
 /// What a host did before it heard of a restore of the cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HostState {
     /// Its last one, without secrets and registry credentials.

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 use stack_oci::Digest;
+use utoipa::ToSchema;
 
 /// The repository with the images of shipped files. It has no tags, and the registry does not serve it.
 pub const REPOSITORY: &str = "stack.internal/files";
@@ -15,7 +16,7 @@ pub const MAX_ENTRIES: usize = 100_000;
 pub const MAX_LISTING_BYTES: usize = 64 << 20;
 
 /// A path of the client that a service mounts. A named volume backs it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RelativeMount {
     /// Normalised: `./data`, `../conf`, `~/keys`.
@@ -27,7 +28,7 @@ pub struct RelativeMount {
 }
 
 /// The client's files of a relative mount.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Shipment {
     /// The path does not exist on the client.
@@ -39,7 +40,7 @@ pub enum Shipment {
 }
 
 /// One version of the files of a relative mount.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ShippedFiles {
     /// The digest of the [`Listing`]. It has no times and owners, so all checkouts of a project agree on it.
@@ -73,7 +74,7 @@ impl RelativeMount {
 pub type Listing = BTreeMap<String, Entry>;
 
 /// One entry of a [`Listing`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Entry {
     /// A directory.
@@ -100,7 +101,7 @@ pub enum Entry {
 }
 
 /// A change of shipped files that a host does not apply, because it would damage a container's data.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Conflict {
     /// As in the [`Listing`].
     pub path: String,
@@ -109,7 +110,7 @@ pub struct Conflict {
 }
 
 /// The cause of a [`Conflict`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ConflictKind {
     /// The client changed or removed a file that a container has changed.

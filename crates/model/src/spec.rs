@@ -8,12 +8,14 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 pub use container::{
     AppArmorProfile, ContainerSpec, Healthcheck, Image, Logging, Mount, MountSource, NamespaceMode, NetworkMode,
     PullPolicy, Relabel, SeccompProfile, SelinuxOptions, UserNamespaceMode,
 };
 pub use network::{NetworkAttachment, NetworkSpec, PublishMode, PublishedPort};
+pub use stack_oci::container::LOG_DRIVERS;
 pub use stack_oci::{DeviceMapping, Protocol, Ulimit};
 
 use crate::files::{FileKind, SharedFile};
@@ -25,7 +27,7 @@ use crate::task::Slot;
 use crate::time::Milliseconds;
 
 /// One application: services, the volumes and the networks that they share.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StackSpec {
     /// Unique in the cluster.
@@ -47,6 +49,18 @@ pub struct StackSpec {
 }
 
 impl StackSpec {
+    #[must_use]
+    pub const fn empty(name: StackName) -> Self {
+        Self {
+            name,
+            services: BTreeMap::new(),
+            networks: BTreeMap::new(),
+            volumes: BTreeMap::new(),
+            secrets: BTreeMap::new(),
+            configs: BTreeMap::new(),
+        }
+    }
+
     /// The relative mounts of all services, with the keys of their volumes.
     pub fn relative_mounts(&self) -> impl Iterator<Item = (&String, &RelativeMount)> {
         self.services.values().flat_map(|service| &service.container.relative_mounts)
@@ -71,7 +85,7 @@ impl StackSpec {
 }
 
 /// One service of a stack.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServiceSpec {
     /// What each of its tasks runs.
@@ -114,7 +128,7 @@ pub struct ServiceSpec {
 }
 
 /// How a service's name is resolved on its networks.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointMode {
     /// To one virtual address, balanced over the tasks that serve.
@@ -125,7 +139,7 @@ pub enum EndpointMode {
 }
 
 /// How many tasks a service has.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ServiceMode {
     /// A number of tasks, wherever they fit.
@@ -191,7 +205,7 @@ impl ServiceMode {
 }
 
 /// Where tasks may run.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Placement {
     /// All must hold.
@@ -209,7 +223,7 @@ pub struct Placement {
 }
 
 /// One condition on a node: `node.role == controller`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Constraint {
     /// `node.id`, `node.hostname`, `node.ip`, `node.role`, `node.platform.os`, `node.platform.arch`, `node.labels.KEY`,
@@ -222,7 +236,7 @@ pub struct Constraint {
 }
 
 /// What each task may use, and what is kept free for it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Resources {
     /// Processors that it may use, in thousandths of one.
@@ -243,7 +257,7 @@ pub struct Resources {
 }
 
 /// What the agent does when a container ends.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestartPolicy {
     /// After which ends it is started again.
@@ -266,7 +280,7 @@ impl Default for RestartPolicy {
 }
 
 /// After which ends a container is started again.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RestartCondition {
     /// Never.
@@ -279,7 +293,7 @@ pub enum RestartCondition {
 }
 
 /// How a changed spec reaches the tasks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdatePolicy {
     /// The number of tasks that are replaced at once; 0 is all of them.
@@ -319,7 +333,7 @@ impl Default for UpdatePolicy {
 }
 
 /// Which of the old and the new task comes first.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateOrder {
     /// The old one ends, then the new one starts.
@@ -330,7 +344,7 @@ pub enum UpdateOrder {
 }
 
 /// What happens when too many new tasks fail.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureAction {
     /// The update stops where it is.
@@ -343,7 +357,7 @@ pub enum FailureAction {
 }
 
 /// One named volume of a stack.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSpec {
     /// The name on the hosts; `STACK_KEY` unless said otherwise.
@@ -376,7 +390,7 @@ pub struct VolumeSpec {
 }
 
 /// A crash-consistent copy of a volume on another host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StandbySpec {
     /// The time between the starts of two rounds.
@@ -386,7 +400,7 @@ pub struct StandbySpec {
 }
 
 /// Backups of a volume by a schedule.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupSpec {
     /// A cron pattern, in UTC.

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::name::ServiceKey;
 
@@ -25,7 +26,7 @@ pub fn service_name(key: &ServiceKey, labels: &BTreeMap<String, String>) -> Stri
 }
 
 /// A platform that tasks may run on. An empty field matches every node.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Platform {
     /// `linux`.
@@ -44,10 +45,12 @@ impl Platform {
     }
 }
 
-fn oci_architecture(name: &str) -> &str {
+/// The OCI name of an architecture, which `uname` may name differently.
+#[must_use]
+pub fn oci_architecture(name: &str) -> &str {
     match name {
-        "x86_64" => "amd64",
-        "aarch64" => "arm64",
+        "x86_64" | "x86-64" => "amd64",
+        "aarch64" | "armv8" => "arm64",
         "armv6l" | "armv7l" => "arm",
         "i386" | "i686" => "386",
         "loongarch64" => "loong64",

@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use crate::assignment::DesiredState;
 use crate::files::TaskFile;
@@ -18,7 +19,7 @@ use crate::spec::{ContainerSpec, NetworkAttachment, PublishedPort, Resources, Re
 use crate::time::Timestamp;
 
 /// Which replica of its service a task is. A slot outlives its tasks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Slot {
     /// Of a replicated service, counted from 1.
@@ -37,7 +38,7 @@ impl fmt::Display for Slot {
 }
 
 /// How far a task has come. It only moves forward; restarts of the container inside a task do not change it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
     /// Decided by the leader; its node has not answered yet.
@@ -91,7 +92,7 @@ impl fmt::Display for Phase {
 }
 
 /// All that a host must know to run a task. It never changes; a changed service gets new tasks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskSpec {
     /// What runs.

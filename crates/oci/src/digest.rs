@@ -18,7 +18,8 @@ pub struct ParseDigestError {
 }
 
 /// The digest of some content: `sha256:` and 64 lower-case hexadecimal digits (OCI image specification, descriptors).
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
+#[schema(value_type = String)]
 pub struct Digest(String);
 
 impl Digest {

@@ -5,6 +5,7 @@ pub mod container;
 pub mod defaults;
 pub mod digest;
 pub mod document;
+pub mod linux;
 pub mod reference;
 mod registry;
 pub mod signature;

@@ -4,7 +4,6 @@ use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, MountSource, ServiceSpec, StackSpec};
 use stack_model::{Content, Contents, FileKind, Milliseconds, NodeId, Phase, TaskId, Timestamp};
 
-use crate::networks::full_name;
 use crate::state::{Stack, State};
 use crate::volumes::{self, VolumeHome};
 
@@ -86,7 +85,7 @@ pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)>
             } else {
                 return None;
             };
-            Some((full_name(&spec.name, volume.name.as_ref(), key), reason))
+            Some((spec.name.full_name(volume.name.as_ref(), key), reason))
         })
     })
 }

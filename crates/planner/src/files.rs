@@ -19,12 +19,6 @@ use crate::state::{State, StoredFile};
 /// Both kinds.
 const KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
 
-/// The full name of a stack's file.
-#[must_use]
-pub fn full_name(stack: &StackName, given: Option<&String>, key: &str) -> String {
-    given.cloned().unwrap_or_else(|| format!("{stack}_{key}"))
-}
-
 /// Fills in what external files hold, and checks that what the others hold is known.
 pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents) -> Result<(), Rejected> {
     let stack = spec.name.clone();
@@ -38,7 +32,7 @@ pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents) -
             }
             let known = |id: &ContentId| contents.contains_key(id) || state.contents.contains_key(id);
             if !file.content.as_ref().is_some_and(known) {
-                return Err(Rejected::NoContent { kind, name: full_name(&stack, file.name.as_ref(), key) });
+                return Err(Rejected::NoContent { kind, name: stack.full_name(file.name.as_ref(), key) });
             }
         }
     }
@@ -54,7 +48,7 @@ pub(crate) fn of_task(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec
             let file = stack.files(kind).get(&reference.source).ok_or_else(refuse)?;
             files.push(TaskFile {
                 kind,
-                name: full_name(&stack.name, file.name.as_ref(), &reference.source),
+                name: stack.name.full_name(file.name.as_ref(), &reference.source),
                 content: file.content.clone().ok_or_else(refuse)?,
                 template: file.template,
                 reference: reference.clone(),
@@ -138,7 +132,7 @@ pub(crate) fn adopt(state: &mut State, stack: &StackName) {
     let Some(spec) = present.map(|present| present.spec.clone()) else { return };
     for kind in KINDS {
         for (key, file) in spec.files(kind).iter().filter(|(_, file)| !file.external) {
-            let name = full_name(stack, file.name.as_ref(), key);
+            let name = stack.full_name(file.name.as_ref(), key);
             let owner = state.files(kind).get(&name).and_then(|file| file.labels.get(NAMESPACE));
             if owner.is_some_and(|owner| owner == stack.as_str()) && users(state, kind, &name).next().is_none() {
                 state.files_mut(kind).remove(&name);

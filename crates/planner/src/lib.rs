@@ -27,6 +27,7 @@ pub mod origin;
 mod placing;
 pub mod plan;
 mod ports;
+pub mod protocol;
 pub mod reconciliation;
 pub mod recovery;
 mod rejected;

@@ -207,11 +207,6 @@ fn meet(one: &IpNet, other: &IpNet) -> bool {
     one.contains(other) || other.contains(one)
 }
 
-/// The full name of a stack's network.
-pub(crate) fn full_name(stack: &StackName, given: Option<&String>, key: &str) -> String {
-    given.cloned().unwrap_or_else(|| format!("{stack}_{key}"))
-}
-
 /// The networks that the stack's services are on, by full name. A service that names none is on `default`.
 fn wanted(stack: &StackSpec) -> BTreeMap<String, NetworkSpec> {
     let mut keys: BTreeSet<&str> = BTreeSet::new();
@@ -223,7 +218,7 @@ fn wanted(stack: &StackSpec) -> BTreeMap<String, NetworkSpec> {
     }
     let named = |key: &str| {
         let spec = stack.networks.get(key).cloned().unwrap_or_default();
-        (full_name(&stack.name, spec.name.as_ref(), key), spec)
+        (stack.name.full_name(spec.name.as_ref(), key), spec)
     };
     keys.into_iter().map(named).collect()
 }
@@ -268,7 +263,7 @@ fn expected_tasks(state: &State, stack: &StackSpec, network: &str) -> u32 {
     let is_on_it = |service: &&ServiceSpec| {
         let is_it = |key: &str| {
             let given = stack.networks.get(key).and_then(|network| network.name.as_ref());
-            full_name(&stack.name, given, key) == network
+            stack.name.full_name(given, key) == network
         };
         service.container.network_mode == NetworkMode::Networks
             && if service.networks.is_empty() {
@@ -466,7 +461,7 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
                 continue;
             };
             let given = stack.networks.get(network_key).and_then(|network| network.name.as_ref());
-            let name = full_name(&stack.name, given, network_key);
+            let name = stack.name.full_name(given, network_key);
             let refuse = |reason: String| Rejected::AddressRefused { service: key.clone(), address: fixed, reason };
             let Some(network) = networks.get(&name) else { continue };
             let number = network.fixed_number(network_key, attachment);

@@ -4,6 +4,8 @@
 //! future is `Send`. With one type for all handlers that happens once per handler, which shortens builds and shrinks `stackd`.
 //! Combine methods with `get(a).merge(delete(b))`, because `get(a).delete(b)` does not erase `b`.
 
+mod typed;
+
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -11,6 +13,9 @@ use axum::extract::Request;
 use axum::handler::Handler;
 use axum::response::Response;
 pub use axum::routing::MethodRouter;
+use stack_api::routes::Route;
+
+pub use self::typed::{BodyLimit, Endpoint, Reads, Responds, handle, router};
 
 type ResponseFuture = Pin<Box<dyn Future<Output = Response> + Send>>;
 
@@ -40,3 +45,19 @@ macro_rules! methods {
 }
 
 methods!(any, delete, get, head, patch, post, put);
+
+/// Like [`any`], for the method of a route of the REST API. [`handle`] also checks the types.
+pub fn on<H, T, S>(route: Route, handler: H) -> MethodRouter<S>
+where
+    H: Handler<T, S>,
+    S: Clone + Send + Sync + 'static,
+{
+    match route.method {
+        "GET" => get(handler),
+        "POST" => post(handler),
+        "PUT" => put(handler),
+        "PATCH" => patch(handler),
+        "DELETE" => delete(handler),
+        _ => any(handler),
+    }
+}

@@ -6,22 +6,23 @@ use std::io::{self, Write as _};
 use std::sync::Arc;
 
 use axum::body::{Body, Bytes};
-use axum::extract::{DefaultBodyLimit, State};
-use axum::{Json, Router};
+use axum::extract::State;
+use axum::{Extension, Json, Router};
 use futures::{StreamExt as _, TryStreamExt as _};
 use stack_agent::Loaded;
 use stack_agent::copies::{content, pin_name};
 use stack_api::backups::RestoredImagesView;
+use stack_api::routes::operations;
 use stack_api::{ErrorCode, routes};
 use stack_backup::ByteStream;
 use stack_controller::controller::Controller;
-use stack_controller::http::Failure;
+use stack_controller::http::RequestId;
 use stack_controller::recovery::{document, state_of};
+use stack_controller::service::{Actor, Context, Failure, Snapshot, cluster_images};
 use stack_engine::image::{ImageStore, UPLOAD_PIN, Wanted};
 use stack_model::Digest;
-use stack_planner::Command;
 use stack_planner::images::{self, NewManifest};
-use stack_routing::get;
+use stack_routing::handle;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt as _, AsyncReadExt as _};
 use tokio_util::io::{ReaderStream, StreamReader};
 
@@ -53,13 +54,14 @@ impl ClusterImages {
             let (_, stream) = images.backup().await.map_err(|error| internal(&error))?;
             Ok::<_, Failure>(Body::from_stream(stream))
         };
-        let write = async |State(images): State<Self>, body: Body| {
+        let write = async |State(images): State<Self>, Extension(peer), Extension(RequestId(id)), body: Body| {
+            let context = images.controller.service().authorize(Actor::Peer(peer), routes::RESTORE_IMAGES, id).await?;
             let blobs = StreamReader::new(body.into_data_stream().map_err(io::Error::other));
-            images.restore(blobs).await.map(|manifests| Json(RestoredImagesView { manifests }))
+            images.restore(&context, blobs).await.map(|manifests| Json(RestoredImagesView { manifests }))
         };
-        let router = Router::new().route(routes::CLUSTER_BACKUP_WITH_IMAGES.path, get(read));
-        let restore = stack_routing::put(write).layer(DefaultBodyLimit::disable());
-        router.route(routes::RESTORE_IMAGES.path, restore).with_state(self)
+        let endpoints =
+            [handle(operations::CLUSTER_BACKUP_WITH_IMAGES, read), handle(operations::RESTORE_IMAGES, write)];
+        stack_routing::router(endpoints).with_state(self)
     }
 
     /// The state and the blobs of its images, with their approximate size.
@@ -107,10 +109,8 @@ impl ClusterImages {
     }
 
     /// Stores the blobs that images of the state need. Returns the number of manifests that this host has then.
-    async fn restore(&self, mut blobs: impl AsyncBufRead + Unpin) -> Result<usize, Failure> {
-        let store = self.controller.store();
-        store.read_barrier().await?;
-        let state = store.state();
+    async fn restore(&self, context: &Context, mut blobs: impl AsyncBufRead + Unpin) -> Result<usize, Failure> {
+        let Snapshot { state, node, .. } = context.snapshot().await?;
         let manifests: Vec<_> =
             images::own(&state).map(|(name, digest, stored)| (name, digest, &stored.summary)).collect();
         let mut lease = self.store.lease_blobs();
@@ -129,16 +129,8 @@ impl ClusterImages {
                 self.store.pin(&pin, blobs.clone()).map_err(|error| internal(&error))?;
             }
             let (repository, digest, summary) = (repository.clone(), digest.clone(), Arc::clone(summary));
-            let new = NewManifest {
-                repository,
-                tag: None,
-                digest,
-                summary,
-                node: store.node(),
-                only_new: false,
-                build: None,
-            };
-            store.propose(&Command::PutManifest { new: Box::new(new) }).await?;
+            let new = NewManifest { repository, tag: None, digest, summary, node, only_new: false, build: None };
+            cluster_images::restore(context, new).await?;
             restored += 1;
         }
         Ok(restored)

@@ -6,18 +6,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use axum::Router;
 use prometheus_client::registry::Registry;
 use stack_agent::doctor::Patient;
 use stack_agent::usage::Usage;
 use stack_agent::watch::Twin;
 use stack_agent::{Builds, Loaded, Networks};
-use stack_api::routes::{self, Caller};
+use stack_api::routes::{self, Caller, operations};
 use stack_controller::controller::{Controller, ControllerConfig, StartError};
 use stack_controller::http::guard;
 use stack_controller::identity::Credentials;
 use stack_engine::encryption::Tunnels;
-use stack_routing::post;
+use stack_routing::handle;
 
 use crate::backup_images::ClusterImages;
 use crate::daemon::{Daemon, chain};
@@ -88,16 +87,18 @@ impl Daemon {
             registry::for_operators(&served.images).merge(images.map(ClusterImages::router).unwrap_or_default());
         let pushing = guard::protect(for_operators, Caller::Operator, store.clone());
         router = router.merge(pushing.clone());
-        let own = Router::new().route(routes::HOST_LEAVE.path, post(recovery::removed));
-        let own = own.route(routes::HOST_CONFIRM_UPGRADE.path, post(recovery::confirm_upgrade));
+        let own = stack_routing::router([
+            handle(operations::HOST_LEAVE, recovery::removed),
+            handle(operations::HOST_CONFIRM_UPGRADE, recovery::confirm_upgrade),
+        ]);
         let own = own.with_state(Arc::clone(self));
         router = router.merge(guard::protect(own, routes::HOST_LEAVE.caller, store.clone()));
         let networks = served.networks.clone();
         let engine = self.engine.clone();
         let Served { loaded, builds, usage, relative, .. } = served;
-        for (route, part) in stack_agent::http::host_routes(engine, networks, patient, loaded, builds, usage, relative)
-        {
-            let part = part.layer(axum::middleware::map_request(sharing::name_asker));
+        for endpoint in stack_agent::http::host_routes(engine, networks, patient, loaded, builds, usage, relative) {
+            let route = endpoint.route;
+            let part = endpoint.into_router().layer(axum::middleware::map_request(sharing::name_asker));
             router = router.merge(guard::protect(part, route.caller, store.clone()));
         }
         router = match controller {

@@ -36,6 +36,7 @@ use stack_engine::overlay::OverlayConfig;
 use stack_engine::{ContainersConfig, Engine, EngineConfig};
 use stack_model::swarm::USUAL_SOCKETS;
 use stack_model::{Contents, Readiness, Timestamp};
+use stack_swarm::Swarm;
 use tokio::net::{TcpListener, UnixListener};
 use tokio::sync::{Mutex, Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
@@ -45,7 +46,7 @@ use crate::backup_images::ClusterImages;
 use crate::configuration::Configuration;
 use crate::controlling::Served;
 use crate::description;
-use crate::docker_cluster::DockerCluster;
+use crate::docker_cluster::SwarmHost;
 use crate::docker_link;
 use crate::drain::Drain;
 use crate::format;
@@ -322,7 +323,7 @@ impl Daemon {
             id: crate::engine_id::read(&self.configuration.state_directory),
             ..DaemonInfo::default()
         };
-        let cluster = Arc::new(DockerCluster::new(Arc::downgrade(self)));
+        let cluster = Arc::new(Swarm::new(Arc::new(SwarmHost(Arc::downgrade(self)))));
         let router = stack_docker_api::router(self.engine.clone(), self.builder.clone(), info, cluster);
         let reading = stack_docker_api::read_only(router.clone());
         for (name, router) in [(DOCKER_SOCKET, router), (READ_ONLY_SOCKET, reading)] {

@@ -20,9 +20,7 @@ pub fn read(directory: &Path) -> String {
 }
 
 fn write(path: &Path, id: &str) -> io::Result<()> {
-    let new = path.with_extension("new");
-    std::fs::write(&new, format!("{id}\n"))?;
-    std::fs::rename(new, path)
+    stack_durable::write(path, stack_durable::PUBLIC, format!("{id}\n").as_bytes())
 }
 
 /// As a random UUID is written (RFC 9562).

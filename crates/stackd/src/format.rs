@@ -2,7 +2,7 @@
 //! upgrade is confirmed. A newer one is refused before anything changes.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
@@ -92,13 +92,7 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
     if found.as_ref() == Some(&mark) {
         return Ok(());
     }
-    let written = || -> io::Result<()> {
-        let mut file = tempfile::NamedTempFile::new_in(directory)?;
-        file.write_all(&serde_json::to_vec(&mark)?)?;
-        file.as_file().sync_all()?;
-        file.persist(&path)?;
-        File::open(directory)?.sync_all()
-    };
+    let written = || stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec(&mark)?);
     written().map_err(disk("write", &path))
 }
 

@@ -1,6 +1,6 @@
 //! The address on which a member listens for other hosts: `listen` of the configuration, or the one given at `init` or `join`.
 
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
@@ -38,11 +38,8 @@ pub fn store(configuration: &Configuration, listen: SocketAddr) -> io::Result<()
             removed => removed,
         };
     }
-    let mut file = tempfile::NamedTempFile::new_in(directory)?;
-    file.write_all(&serde_json::to_vec(&Stored { listen, configured: configuration.listen })?)?;
-    file.as_file().sync_all()?;
-    file.persist(directory.join(FILE))?;
-    std::fs::File::open(directory)?.sync_all()
+    let stored = Stored { listen, configured: configuration.listen };
+    stack_durable::write(&directory.join(FILE), stack_durable::PRIVATE, &serde_json::to_vec(&stored)?)
 }
 
 /// Port 0 stands for `default`.

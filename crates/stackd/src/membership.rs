@@ -9,14 +9,14 @@ use axum::extract::{Json, Request, State};
 use axum::response::{IntoResponse, Response};
 use stack_api::ErrorCode;
 use stack_api::bodies::{InitRequest, JoinClusterRequest};
-use stack_api::routes;
+use stack_api::routes::operations;
 use stack_api::views::{LocalView, MemberView};
 use stack_controller::controller::{BootstrapError, FirstHost, JoinClusterError, bootstrap, join_cluster};
-use stack_controller::http::Failure;
 use stack_controller::identity::join::{JoinError, JoinTarget};
 use stack_controller::identity::{NodeIdentity, Peer};
 use stack_controller::recovery::join_again;
-use stack_routing::{get, post};
+use stack_controller::service::Failure;
+use stack_routing::handle;
 use tokio::net::TcpListener;
 
 use crate::daemon::{Daemon, chain};
@@ -35,11 +35,16 @@ const READY_PATIENCE: Duration = Duration::from_secs(20);
 /// The routes of the local socket: those that every host has, those that a member has (its metrics), and a controller's
 /// where the host is one.
 pub fn routes(daemon: &Arc<Daemon>, member: Router, controller: Option<Router>) -> Router {
-    let own = Router::new()
-        .route(routes::LOCAL.path, get(local))
-        .route(routes::CLUSTER_INIT.path, post(init))
-        .route(routes::CLUSTER_JOIN.path, post(join))
-        .merge(recovery::routes());
+    let own = stack_routing::router([
+        handle(operations::LOCAL, local),
+        handle(operations::CLUSTER_INIT, |State(daemon), Json(request)| async move {
+            init(&daemon, request).await.map(Json)
+        }),
+        handle(operations::CLUSTER_JOIN, |State(daemon), Json(request)| async move {
+            join(&daemon, request).await.map(Json)
+        }),
+    ])
+    .merge(recovery::routes());
     match controller {
         Some(controller) => own.with_state(Arc::clone(daemon)).merge(member).merge(controller),
         None => own.with_state(Arc::clone(daemon)).merge(member).merge(without_controller(daemon)),
@@ -157,15 +162,12 @@ fn no_address() -> Failure {
         .with_hint("say it: `--advertise ADDRESS:PORT`")
 }
 
-async fn init(
-    State(daemon): State<Arc<Daemon>>,
-    Json(request): Json<InitRequest>,
-) -> Result<Json<MemberView>, Failure> {
+pub async fn init(daemon: &Arc<Daemon>, request: InitRequest) -> Result<MemberView, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
     if let Some(pools) = &request.address_pools {
         pools.check().map_err(|error| Failure::new(ErrorCode::BadRequest, error.to_string()))?;
     }
-    let (address, listener) = bind_first(&daemon, request.listen, request.advertise).await?;
+    let (address, listener) = bind_first(daemon, request.listen, request.advertise).await?;
     let description = description::describe(&daemon.configuration);
     let host = FirstHost {
         address,
@@ -176,7 +178,7 @@ async fn init(
     let identity = bootstrap(&daemon.configuration.state_directory, host, &daemon.tuning())
         .await
         .map_err(|error| Failure::new(ErrorCode::Conflict, chain(&error)))?;
-    begin_as_first(&daemon, identity, listener).await.map(Json)
+    begin_as_first(daemon, identity, listener).await
 }
 
 /// This host is the only controller of a new or restored cluster. It answers at once.
@@ -195,16 +197,13 @@ pub async fn begin_as_first(
     Ok(view)
 }
 
-async fn join(
-    State(daemon): State<Arc<Daemon>>,
-    Json(request): Json<JoinClusterRequest>,
-) -> Result<Json<MemberView>, Failure> {
+pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<MemberView, Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
     let former = daemon.identity().await;
     // A member that joins again keeps its listener.
     let present = Some(*daemon.listen_address.borrow()).filter(|present| *present != daemon.configuration.listen);
     let (listen, address) =
-        addresses(&daemon, if former.is_some() { present } else { request.listen }, request.advertise)?;
+        addresses(daemon, if former.is_some() { present } else { request.listen }, request.advertise)?;
     let target = JoinTarget {
         token: request.token,
         controllers: request.controllers,
@@ -224,10 +223,10 @@ async fn join(
         // A member of the same cluster, which was recovered or restored without it.
         if let Some(identity) = join_again(directory, &former, &target).await.map_err(join_failure)? {
             daemon.begin_again.notify_one();
-            return Ok(Json(member_view(&identity)));
+            return Ok(member_view(&identity));
         }
     }
-    let listener = bind(&daemon, listen).await?;
+    let listener = bind(daemon, listen).await?;
     let identity = join_cluster(directory, &target).await.map_err(join_failure)?;
     let view = member_view(&identity);
     daemon
@@ -235,9 +234,9 @@ async fn join(
         .await
         .map_err(|error| Failure::new(ErrorCode::Internal, chain(error.as_ref())))?;
     if view.role == stack_model::NodeRole::Controller {
-        wait_for_leader(&daemon).await;
+        wait_for_leader(daemon).await;
     }
-    Ok(Json(view))
+    Ok(view)
 }
 
 /// The membership, for the local socket.

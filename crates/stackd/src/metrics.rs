@@ -9,8 +9,8 @@ use prometheus_client::encoding::text::encode;
 use prometheus_client::registry::Registry;
 use stack_api::{ErrorCode, routes};
 use stack_controller::controller::Controller;
-use stack_controller::http::Failure;
-use stack_routing::get;
+use stack_controller::service::Failure;
+use stack_routing::handle;
 
 /// What ends a document in this format.
 const END: &str = "# EOF\n";
@@ -21,7 +21,7 @@ pub fn route(registry: Arc<Registry>, controller: Option<Arc<Controller>>) -> Ro
         let (registry, controller) = (Arc::clone(&registry), controller.clone());
         async move { render(&registry, controller.as_deref()) }
     };
-    Router::new().route(routes::METRICS.path, get(answer))
+    handle(routes::operations::METRICS, answer).into_router()
 }
 
 fn render(registry: &Registry, controller: Option<&Controller>) -> Result<Response, Failure> {

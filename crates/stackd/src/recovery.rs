@@ -4,20 +4,20 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use axum::Router;
-use axum::extract::{DefaultBodyLimit, Json, State};
+use axum::extract::{Json, State};
 use stack_agent::translate::TASK_LABEL;
 use stack_api::recovery::{LeaveRequest, LostController, RecoveryView, RestoreRequest};
-use stack_api::routes;
+use stack_api::routes::operations;
 use stack_api::views::MemberView;
 use stack_api::{ErrorCode, error::full_text};
 use stack_controller::Store;
 use stack_controller::controller::{Controller, FirstHost};
-use stack_controller::http::Failure;
 use stack_controller::identity::NodeIdentity;
 use stack_controller::recovery::{forget_membership, go_on_alone, restore as restore_state, state_of};
+use stack_controller::service::Failure;
 use stack_engine::RemoveOptions;
 use stack_engine::container::Container;
-use stack_routing::{get, post};
+use stack_routing::handle;
 
 use crate::daemon::{Daemon, chain};
 use crate::description;
@@ -30,11 +30,14 @@ const END_OF_TASKS: Duration = Duration::from_secs(60);
 const RELEASE: Duration = Duration::from_secs(15);
 
 pub fn routes() -> Router<Arc<Daemon>> {
-    Router::new()
-        .route(routes::RECOVERY.path, get(view))
-        .route(routes::RECOVER.path, post(recover))
-        .route(routes::RESTORE.path, post(restore).layer(DefaultBodyLimit::disable()))
-        .route(routes::CLUSTER_LEAVE.path, post(leave))
+    stack_routing::router([
+        handle(operations::RECOVERY, view),
+        handle(operations::RECOVER, recover),
+        handle(operations::RESTORE, restore).max_body(usize::MAX),
+        handle(operations::CLUSTER_LEAVE, |State(daemon), Json(request)| async move {
+            leave(&daemon, request).await.map(Json)
+        }),
+    ])
 }
 
 fn internal(error: &(dyn std::error::Error + 'static)) -> Failure {
@@ -115,12 +118,12 @@ async fn restore(
     begin_as_first(&daemon, identity, listener).await.map(Json)
 }
 
-async fn leave(State(daemon): State<Arc<Daemon>>, Json(request): Json<LeaveRequest>) -> Result<Json<()>, Failure> {
+pub async fn leave(daemon: &Arc<Daemon>, request: LeaveRequest) -> Result<(), Failure> {
     // On a task of its own: a client that goes away must not leave half a member behind.
-    daemon.tasks.spawn(leave_cluster(Arc::clone(&daemon), request)).await.map_err(|error| internal(&error))?
+    daemon.tasks.spawn(leave_cluster(Arc::clone(daemon), request)).await.map_err(|error| internal(&error))?
 }
 
-async fn leave_cluster(daemon: Arc<Daemon>, request: LeaveRequest) -> Result<Json<()>, Failure> {
+async fn leave_cluster(daemon: Arc<Daemon>, request: LeaveRequest) -> Result<(), Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
     let Some(identity) = daemon.identity().await else {
         return Err(Failure::new(ErrorCode::Conflict, "this host is in no cluster"));
@@ -144,7 +147,7 @@ async fn leave_cluster(daemon: Arc<Daemon>, request: LeaveRequest) -> Result<Jso
             return Err(failure.with_hint(hint));
         }
     }
-    end_membership(&daemon, &identity, is_known).await.map(Json)
+    end_membership(&daemon, &identity, is_known).await
 }
 
 /// A controller removed this host, and says so.

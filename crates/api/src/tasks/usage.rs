@@ -40,10 +40,8 @@ impl Load {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskUsage {
     /// Id of the task.
-    #[schema(value_type = String)]
     pub task: TaskId,
     /// `stack/service`.
-    #[schema(value_type = String)]
     pub service: ServiceKey,
     /// In the last seconds.
     pub now: Load,
@@ -72,7 +70,6 @@ pub struct HostUsage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeUsage {
     /// Id of the node.
-    #[schema(value_type = String)]
     pub node: NodeId,
     /// Its name.
     pub name: String,

@@ -1,18 +1,19 @@
 //! Extractors for handlers, with errors in the format of the API.
 
+use std::convert::Infallible;
 use std::time::Duration;
 
-use axum::Extension;
 use axum::body::Bytes;
-use axum::extract::{DefaultBodyLimit, FromRequest, FromRequestParts, Request};
-use axum::http::StatusCode;
+use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
+use axum::http::{HeaderMap, Method, StatusCode};
 use serde::de::DeserializeOwned;
-use stack_api::{ErrorCode, REQUEST_ID_HEADER, TIMEOUT_HEADER};
-use tokio::time::Instant;
+use stack_api::{ErrorCode, REQUEST_ID_HEADER, TIMEOUT_HEADER, operation};
+use stack_routing::{BodyLimit, Reads};
 
-use super::Failure;
-use crate::identity::Peer;
+use crate::service::proxy::Forwarded;
+use crate::service::task_streams::IncomingFrames;
+use crate::service::{Context, Deadline, Failure};
 
 /// The id of a request: from its header, or made by the first host that it reached.
 #[derive(Debug, Clone)]
@@ -27,61 +28,84 @@ impl RequestId {
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for RequestId {
+impl<S: Sync> FromRequestParts<S> for Context {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Failure> {
-        let known = parts.extensions.get::<Self>().cloned();
-        Ok(known.or_else(|| Self::from_headers(&parts.headers)).unwrap_or_else(|| Self(String::new())))
+        parts.extensions.remove().ok_or_else(|| Failure::new(ErrorCode::Internal, "the request was not authorised"))
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Peer {
+/// From the caller's timeout header.
+#[derive(Debug)]
+pub struct Timeout(pub Deadline);
+
+impl<S: Sync> FromRequestParts<S> for Timeout {
     type Rejection = Failure;
 
     async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Failure> {
-        Ok(parts.extensions.get::<Self>().cloned().unwrap_or(Self::Anonymous))
+        let Some(header) = parts.headers.get(TIMEOUT_HEADER) else { return Ok(Self(Deadline(None))) };
+        let invalid =
+            || Failure::new(ErrorCode::BadRequest, format!("{TIMEOUT_HEADER} is not a number of milliseconds"));
+        let milliseconds = header.to_str().ok().and_then(|text| text.parse().ok()).ok_or_else(invalid)?;
+        Ok(Self(Deadline::after(Duration::from_millis(milliseconds))))
     }
 }
 
-/// When the answer must be ready, so that the caller still waits for it; `None`: it does not say how long it waits.
-#[derive(Debug, Clone, Copy)]
-pub struct Deadline(pub Option<Instant>);
+pub struct Headers(pub HeaderMap);
 
-/// The part of the caller's timeout that is kept for the rest of the request: at most this time, …
-const RESERVE: Duration = Duration::from_secs(2);
-/// … and at most one part in this number.
-const RESERVED_PART: u32 = 4;
+impl<S: Sync> FromRequestParts<S> for Headers {
+    type Rejection = Infallible;
 
-impl Deadline {
-    /// The timeout of a first step that usually takes no more than `most`: the second half of the time is for the next one.
-    pub fn first_step(self, most: Duration) -> Duration {
-        self.0.map_or(most, |at| most.min(at.saturating_duration_since(Instant::now()) / 2))
+    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Infallible> {
+        Ok(Self(parts.headers.clone()))
     }
 }
 
-impl<S: Sync> FromRequestParts<S> for Deadline {
-    type Rejection = Failure;
+/// The whole request, unparsed, for a host that parses it.
+pub struct Raw(pub Forwarded);
 
-    async fn from_request_parts(parts: &mut Parts, _state: &S) -> Result<Self, Failure> {
-        let Some(said) = parts.headers.get(TIMEOUT_HEADER) else { return Ok(Self(None)) };
-        let waits =
-            said.to_str().ok().and_then(|text| text.parse().ok()).map(Duration::from_millis).ok_or_else(|| {
-                Failure::new(ErrorCode::BadRequest, format!("{TIMEOUT_HEADER} is not a number of milliseconds"))
-            })?;
-        let work = waits - RESERVE.min(waits / RESERVED_PART);
-        Ok(Self(Instant::now().checked_add(work)))
+impl<S: Sync> FromRequest<S> for Raw {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, _state: &S) -> Result<Self, Infallible> {
+        let (parts, body) = request.into_parts();
+        let has_body = ![Method::GET, Method::HEAD, Method::DELETE].contains(&parts.method);
+        let body = if has_body { reqwest::Body::wrap_stream(body.into_data_stream()) } else { "".into() };
+        Ok(Self(Forwarded { headers: parts.headers, query: parts.uri.query().map(str::to_owned), body }))
     }
 }
 
-/// How many bytes the body of a request may have: for who reads it, and for who says so.
-#[derive(Debug, Clone, Copy)]
-pub struct BodyLimit(usize);
+/// The same for a route whose body is binary.
+pub struct Upload(pub Forwarded);
 
-/// A layer of routes whose requests may have so many bytes.
-pub fn at_most(bytes: usize) -> (Extension<BodyLimit>, DefaultBodyLimit) {
-    (Extension(BodyLimit(bytes)), DefaultBodyLimit::max(bytes))
+impl<S: Sync> FromRequest<S> for Upload {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, state: &S) -> Result<Self, Infallible> {
+        Raw::from_request(request, state).await.map(|Raw(request)| Self(request))
+    }
 }
+
+pub struct FrameStream<T>(pub IncomingFrames<T>);
+
+impl<S: Sync, T: DeserializeOwned> FromRequest<S> for FrameStream<T> {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, _state: &S) -> Result<Self, Infallible> {
+        Ok(Self(IncomingFrames::new(request.into_body())))
+    }
+}
+
+impl<Q, B> Reads<Q, B> for Context {}
+impl<Q, B> Reads<Q, B> for Timeout {}
+impl<Q, B> Reads<Q, B> for Headers {}
+impl<Q, B> Reads<Q, B> for Raw {}
+impl<Q, B, T> Reads<Q, B> for Named<T> {}
+impl<Q> Reads<Q, operation::Binary> for Upload {}
+impl<Q, T> Reads<Q, operation::Frames<T>> for FrameStream<T> {}
+impl<Q, T> Reads<Q, operation::Json<T>> for Body<T> {}
+impl<B, T> Reads<operation::Query<T>, B> for Query<T> {}
 
 /// A JSON body.
 pub struct Body<T>(pub T);
@@ -141,13 +165,15 @@ where
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::Instant;
+
     use super::*;
 
     #[tokio::test]
     async fn the_callers_timeout_is_shared_out() {
         let read = async |said: &str| {
             let request = Request::builder().header(TIMEOUT_HEADER, said).body(()).unwrap();
-            Deadline::from_request_parts(&mut request.into_parts().0, &()).await
+            Timeout::from_request_parts(&mut request.into_parts().0, &()).await.map(|Timeout(deadline)| deadline)
         };
         let second = Duration::from_secs(1);
         for (said, work) in [("4000", 3 * second), ("60000", 58 * second)] {

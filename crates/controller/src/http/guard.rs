@@ -4,18 +4,19 @@ use std::net::SocketAddr;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::http::{HeaderValue, Method, StatusCode, header};
-use axum::middleware::Next;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use rand::Rng as _;
-use stack_api::routes::Caller;
+use stack_api::routes::{Caller, Route};
 use stack_api::{CONTROLLERS_HEADER, ErrorCode, REQUEST_ID_HEADER};
-use stack_model::NodeRole;
+use stack_routing::Endpoint;
 use tracing::Instrument as _;
 
-use super::views::controller_addresses;
-use super::{Failure, RequestId, session, unread_body};
+use super::{RequestId, unread_body};
 use crate::identity::Peer;
+use crate::service::views::controller_addresses;
+use crate::service::{Actor, Failure, ServiceLayer, access};
 use crate::store::Store;
 
 /// A library's reason is no longer.
@@ -25,44 +26,69 @@ const LONGEST_REASON: usize = 64 * 1024;
 #[derive(Debug, Clone, Copy)]
 pub struct PeerAddress(pub Option<SocketAddr>);
 
-/// Lets through whom a route is for.
-#[derive(Debug, Clone)]
-pub struct Gate {
-    /// Who may call.
-    pub caller: Caller,
-    /// Where it is looked up whether a node is still a member. `None` on a host without a controller, which knows only
-    /// what certificates say.
-    pub store: Option<Store>,
-}
-
-/// Protects all routes of a router.
+/// Protects all routes of a router that are not operations of the service layer.
 pub fn protect(router: Router, caller: Caller, store: Option<Store>) -> Router {
-    router.route_layer(axum::middleware::from_fn_with_state(Gate { caller, store }, admit))
+    router.route_layer(from_fn_with_state((caller, store), admit))
 }
 
-/// The layer that asks the gate.
-pub async fn admit(State(gate): State<Gate>, request: Request, next: Next) -> Response {
-    let peer = request.extensions().get::<Peer>().cloned().unwrap_or(Peer::Anonymous);
-    let mut refusal = gate.refusal(&peer);
-    // This controller may lag behind the one that let the node in.
-    if let (Some(_), Some(_), Some(store)) = (&refusal, peer.node(), &gate.store)
-        && store.read_barrier().await.is_ok()
-    {
-        refusal = gate.refusal(&peer);
-    }
-    match refusal {
-        None => {
-            let mut response = next.run(request).await;
-            if let (Peer::Operator { .. }, Some(store)) = (&peer, &gate.store) {
-                tell_controllers(store, &mut response);
+async fn admit(State((caller, store)): State<(Caller, Option<Store>)>, request: Request, next: Next) -> Response {
+    let client = Client::of(&request);
+    let response = match access::authorize(store.as_ref(), &Actor::Peer(client.peer.clone()), caller).await {
+        Ok(()) => next.run(request).await,
+        Err(denied) => denied.into_response(),
+    };
+    client.finish(store.as_ref(), response)
+}
+
+/// Authorises each request before its body is read, and gives the handler its [`crate::service::Context`].
+pub(super) fn with_context(endpoint: Endpoint<()>, service: &ServiceLayer, store: &Store) -> Endpoint<()> {
+    let Endpoint { route, handler } = endpoint;
+    Endpoint { route, handler: handler.route_layer(from_fn_with_state((route, service.clone(), store.clone()), enter)) }
+}
+
+async fn enter(
+    State((route, service, store)): State<(Route, ServiceLayer, Store)>,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    let client = Client::of(&request);
+    let id = request.extensions().get::<RequestId>().cloned().or_else(|| RequestId::from_headers(request.headers()));
+    let response =
+        match service.authorize(Actor::Peer(client.peer.clone()), route, id.map(|id| id.0).unwrap_or_default()).await {
+            Ok(context) => {
+                request.extensions_mut().insert(context);
+                next.run(request).await
             }
-            response
+            Err(denied) => denied.into_response(),
+        };
+    client.finish(Some(&store), response)
+}
+
+struct Client {
+    peer: Peer,
+    address: Option<SocketAddr>,
+    uri: Uri,
+}
+
+impl Client {
+    fn of(request: &Request) -> Self {
+        Self {
+            peer: request.extensions().get::<Peer>().cloned().unwrap_or(Peer::Anonymous),
+            address: request.extensions().get::<PeerAddress>().and_then(|address| address.0),
+            uri: request.uri().clone(),
         }
-        Some(refusal) => {
-            let address = request.extensions().get::<PeerAddress>().and_then(|address| address.0);
-            refused(&peer, address, request.uri().path(), &refusal.0.message);
-            refusal.into_response()
+    }
+
+    fn finish(self, store: Option<&Store>, mut response: Response) -> Response {
+        if let Some(Failure(body)) = response.extensions().get()
+            && matches!(body.code, ErrorCode::Forbidden | ErrorCode::Unauthenticated)
+        {
+            let address = self.address.map_or_else(|| "local socket".to_owned(), |address| address.to_string());
+            tracing::warn!(peer = %self.peer, address, path = self.uri.path(), reason = body.message, "refused");
+        } else if let (Peer::Operator { .. }, Some(store)) = (&self.peer, store) {
+            tell_controllers(store, &mut response);
         }
+        response
     }
 }
 
@@ -74,87 +100,6 @@ fn tell_controllers(store: &Store, response: &mut Response) {
     let addresses: Vec<String> = controller_addresses(&store.state()).iter().map(ToString::to_string).collect();
     if let Ok(value) = HeaderValue::from_str(&addresses.join(",")) {
         response.headers_mut().insert(CONTROLLERS_HEADER, value);
-    }
-}
-
-/// Writes a refusal to the log.
-pub(super) fn refused(peer: &Peer, address: Option<SocketAddr>, path: &str, reason: &str) {
-    let address = address.map_or_else(|| "local socket".to_owned(), |address| address.to_string());
-    tracing::warn!(%peer, address, path, reason, "refused");
-}
-
-impl Gate {
-    fn refusal(&self, peer: &Peer) -> Option<Failure> {
-        if let (Some((id, _)), Some(store)) = (peer.node(), &self.store) {
-            let state = store.state();
-            // A controller that has just joined knows nobody yet; until it does, certificates must do.
-            // A controller that was removed from the state is heard by the others until Raft itself has let it go: it may
-            // be the leader that must commit just that.
-            let is_leaving = || {
-                matches!(self.caller, Caller::Controller)
-                    && store.membership().members.values().any(|member| member.node == id)
-            };
-            let is_known = state.identity.is_none() || matches!(self.caller, Caller::Anyone);
-            if !is_known && !state.nodes.contains_key(&id) && !is_leaving() {
-                let message = format!("node {id} is not a member of this cluster");
-                return Some(Failure::new(ErrorCode::Forbidden, message));
-            }
-            if matches!(self.caller, Caller::Controller) && session::is_left_behind(&state, id) && !is_leaving() {
-                return Some(session::left_behind());
-            }
-            // A demoted host may still have its former certificate.
-            let is_demoted = matches!(peer, Peer::Node { role: NodeRole::Controller, .. })
-                && state.nodes.get(&id).is_some_and(|node| node.role == NodeRole::Worker);
-            // Without a leader this state may be older than a promotion, and only Raft can bring the newer one.
-            if matches!(self.caller, Caller::Controller) && is_demoted && !is_leaving() && store.is_in_touch() {
-                return Some(Failure::new(ErrorCode::Forbidden, format!("node {id} is no controller any more")));
-            }
-        }
-        let allowed = match (self.caller, peer) {
-            (Caller::Anyone, _)
-            | (Caller::Operator, Peer::Operator { .. } | Peer::LocalSocket)
-            | (Caller::Local, Peer::LocalSocket)
-            | (Caller::Node | Caller::Member | Caller::Renewing, Peer::Node { .. })
-            | (Caller::Controller, Peer::Node { role: NodeRole::Controller, .. }) => true,
-            (Caller::Renewing, Peer::Ended(holder)) => holder.node().is_some(),
-            (
-                Caller::Operator
-                | Caller::Local
-                | Caller::Node
-                | Caller::Member
-                | Caller::Renewing
-                | Caller::Controller,
-                _,
-            ) => false,
-        };
-        if allowed {
-            return None;
-        }
-        let who = match self.caller {
-            Caller::Anyone => "anybody",
-            Caller::Operator => "operators",
-            Caller::Local => "the local socket",
-            Caller::Node | Caller::Renewing => "nodes, for themselves",
-            Caller::Member => "hosts of the cluster",
-            Caller::Controller => "controllers",
-        };
-        Some(match peer {
-            Peer::Anonymous => {
-                Failure::new(ErrorCode::Unauthenticated, format!("this is for {who}: a certificate is needed"))
-                    .with_hint("`stack context` makes one for an operator")
-            }
-            Peer::Ended(holder) => {
-                let failure =
-                    Failure::new(ErrorCode::Unauthenticated, format!("the certificate of {holder} has ended"));
-                match **holder {
-                    Peer::Operator { .. } => {
-                        failure.with_hint("`stack context export` on a controller makes a new one")
-                    }
-                    _ => failure.with_hint("its daemon renews it by itself"),
-                }
-            }
-            _ => Failure::new(ErrorCode::Forbidden, format!("this is for {who}, not for {peer}")),
-        })
     }
 }
 

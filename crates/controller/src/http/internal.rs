@@ -4,19 +4,19 @@ use axum::Json;
 use axum::body::Bytes;
 use axum::extract::State;
 
-use super::{Context, Failure};
-use crate::store::{Forwarded, ReadIndex};
+use crate::service::Failure;
+use crate::store::{Forwarded, ReadIndex, Store};
 
-pub(super) async fn propose(State(context): State<Context>, payload: Bytes) -> Result<Json<Forwarded>, Failure> {
-    if !context.store.is_leader() {
+pub(super) async fn propose(State(store): State<Store>, payload: Bytes) -> Result<Json<Forwarded>, Failure> {
+    if !store.is_leader() {
         return Ok(Json(Forwarded::NotLeader));
     }
-    Ok(Json(context.store.propose_here(payload).await?))
+    Ok(Json(store.propose_here(payload).await?))
 }
 
-pub(super) async fn read_index(State(context): State<Context>) -> Result<Json<ReadIndex>, Failure> {
-    if !context.store.is_leader() {
+pub(super) async fn read_index(State(store): State<Store>) -> Result<Json<ReadIndex>, Failure> {
+    if !store.is_leader() {
         return Ok(Json(ReadIndex::NotLeader));
     }
-    Ok(Json(context.store.read_index().await?))
+    Ok(Json(store.read_index().await?))
 }

@@ -3,16 +3,17 @@
 use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::request::Parts;
 use serde::de::DeserializeOwned;
-use stack_api::ErrorCode;
 use stack_api::session::{
     AllNetworksQuery, AssignmentQuery, CopiesRequest, GuestsRequest, HeartbeatRequest, ImagesRequest, LeavingRequest,
     NetworksRequest, RegisterRequest, RegistryRequest, RoleRequest,
 };
+use stack_api::{ErrorCode, operation};
 use stack_model::{HostState, NodeId, Report};
+use stack_routing::Reads;
 
 use super::extract::{Body, Query};
-use super::{Failure, guard};
 use crate::identity::Peer;
+use crate::service::Failure;
 
 /// A request that names its sender.
 pub trait NamesSender {
@@ -57,13 +58,15 @@ pub struct OwnBody<T>(pub T);
 /// A query string of the node that it names.
 pub struct OwnQuery<T>(pub T);
 
-fn check(peer: Option<&Peer>, claimed: NodeId, path: &str) -> Result<(), Failure> {
+impl<Q, T> Reads<Q, operation::Json<T>> for OwnBody<T> {}
+impl<B, T> Reads<operation::Query<T>, B> for OwnQuery<T> {}
+
+fn check(peer: Option<&Peer>, claimed: NodeId) -> Result<(), Failure> {
     let peer = peer.unwrap_or(&Peer::Anonymous);
     if matches!(peer, Peer::Node { id, .. } if *id == claimed) {
         return Ok(());
     }
     let message = format!("{peer} may not speak for node {claimed}");
-    guard::refused(peer, None, path, &message);
     Err(Failure::new(ErrorCode::Forbidden, message))
 }
 
@@ -72,9 +75,8 @@ impl<S: Send + Sync, T: DeserializeOwned + NamesSender> FromRequest<S> for OwnBo
 
     async fn from_request(request: Request, state: &S) -> Result<Self, Failure> {
         let peer = request.extensions().get::<Peer>().cloned();
-        let path = request.uri().path().to_owned();
         let Body(body) = Body::<T>::from_request(request, state).await?;
-        check(peer.as_ref(), body.node(), &path).map(|()| Self(body))
+        check(peer.as_ref(), body.node()).map(|()| Self(body))
     }
 }
 
@@ -83,7 +85,7 @@ impl<S: Send + Sync, T: DeserializeOwned + NamesSender> FromRequestParts<S> for 
 
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Failure> {
         let Query(query) = Query::<T>::from_request_parts(parts, state).await?;
-        check(parts.extensions.get::<Peer>(), query.node(), parts.uri.path()).map(|()| Self(query))
+        check(parts.extensions.get::<Peer>(), query.node()).map(|()| Self(query))
     }
 }
 

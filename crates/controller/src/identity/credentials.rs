@@ -1,8 +1,8 @@
 //! The certificate and key of this host: stored in one file, used on every connection, replaced at run time.
 
 use std::fmt;
-use std::io::{self, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::io::{self};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 
@@ -129,13 +129,7 @@ impl NodeIdentity {
         let path = state_directory.join(FILE);
         let write = || {
             std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state_directory)?;
-            let temporary = state_directory.join(format!("{FILE}.partial"));
-            let mut file =
-                std::fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&temporary)?;
-            file.write_all(&serde_json::to_vec_pretty(self)?)?;
-            file.sync_all()?;
-            std::fs::rename(&temporary, &path)?;
-            std::fs::File::open(state_directory)?.sync_all()
+            stack_durable::write(&path, stack_durable::PRIVATE, &serde_json::to_vec_pretty(self)?)
         };
         write().map_err(|source| CredentialsError::File { action: "write", path: path.clone(), source })
     }

@@ -1,7 +1,7 @@
 //! The id of this start of the daemon, and whether the cluster accepts it for the node. A copied disk creates two hosts with one
 //! identity; the second one must not run tasks or vote.
 
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::Duration;
@@ -31,12 +31,7 @@ pub fn begin(state_directory: &Path, address: SocketAddr) -> (Life, io::Result<(
     let id = rand::rng().random();
     let keep = || {
         let lives: Vec<u64> = std::iter::once(id).chain(after.iter().copied()).collect();
-        let partial = path.with_extension("partial");
-        let mut file = std::fs::File::create(&partial)?;
-        file.write_all(&serde_json::to_vec(&lives)?)?;
-        file.sync_all()?;
-        std::fs::rename(&partial, &path)?;
-        std::fs::File::open(state_directory)?.sync_all()
+        stack_durable::write(&path, stack_durable::PUBLIC, &serde_json::to_vec(&lives)?)
     };
     let kept = keep();
     (Life { id, after, known_for: 0, address }, kept)

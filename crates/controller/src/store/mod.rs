@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 use stack_api::ErrorCode;
 pub use stack_api::clock::now;
 use stack_model::{NodeId, Origin, ProposalId, Readiness, Timestamp};
+use stack_planner::protocol::MinProtocol;
 use stack_planner::{Applied, Command, Rejected, State};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -103,6 +104,9 @@ pub enum ProposeError {
     /// The answer got lost: the command may or may not have been carried out.
     #[error("the leader was lost before it answered: the command may or may not have been carried out")]
     Unknown,
+    /// A controller could not read it.
+    #[error("controller {name} runs an earlier release, which does not support {feature}")]
+    OutdatedController { name: String, feature: &'static str },
     /// Too large to be replicated.
     #[error("the command has {size} bytes; at most {MAX_COMMAND} are taken")]
     TooLarge {
@@ -508,34 +512,31 @@ impl Store {
         }
     }
 
-    /// Carries a command out, wherever the leader is, and answers when a majority has it on disk and it was applied.
+    /// The checks that precede every proposal: size limits, and whether all controllers can read the command.
+    pub(crate) fn check(&self, command: &Command) -> Result<(), ProposeError> {
+        let state = self.state();
+        stack_planner::limits::check(&state, command)?;
+        check_protocol(&state, command.min_protocol())
+    }
+
+    /// Proposes a decision of the cluster itself to the leader, and returns when it is committed and applied. Requests of users and
+    /// nodes go through [`crate::service`].
     ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn propose(&self, command: &Command) -> Result<Applied, ProposeError> {
-        self.propose_as(command, "").await
+        self.propose_for(command, "", None, None).await
     }
 
-    /// The same, and the id of the request that caused it goes along.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub async fn propose_as(&self, command: &Command, request_id: &str) -> Result<Applied, ProposeError> {
-        self.propose_from(command, request_id, None, None).await
-    }
-
-    /// The same for a change of stacks, with who asked for it, and for a deploy with the place of the stack's files.
-    ///
-    /// # Errors
-    /// See [`ProposeError`].
-    pub async fn propose_from(
+    /// The same for a request, with its id and author, and for a deploy with the location of the stack's files.
+    pub(crate) async fn propose_for(
         &self,
         command: &Command,
         request_id: &str,
         by: Option<&str>,
         origin: Option<&Origin>,
     ) -> Result<Applied, ProposeError> {
-        stack_planner::limits::check(&self.state(), command)?;
+        self.check(command)?;
         // What the cluster decides by itself is checked against the state anyway; a user's command must not be done twice.
         let request = request_id.parse().ok();
         let proposal = request.is_some().then(|| ProposalId::from_bits(rand::random()));
@@ -878,6 +879,12 @@ impl Store {
     pub fn tuning(&self) -> &Tuning {
         &self.inner.tuning
     }
+}
+
+pub(crate) fn check_protocol(state: &State, required: MinProtocol) -> Result<(), ProposeError> {
+    state.outdated_controller(required).map_or(Ok(()), |node| {
+        Err(ProposeError::OutdatedController { name: node.name.clone(), feature: required.feature })
+    })
 }
 
 /// Whether a proposal that was passed on is surely not in the log.

@@ -22,10 +22,10 @@ use stack_engine::container::{
     Container, ContainerMountSource, ContainerState, ExitStatus, Health, Healthcheck, ImageDefaults, NetworkMode,
     ProbeOutcome, volumes,
 };
-use stack_engine::copying::clean;
 use stack_engine::network::{Attachment, Endpoint, NetworkEndpoint, Protocol, USUAL_NETWORK};
 use stack_engine::overlay::OverlayEndpoint;
 use stack_engine::selinux::Relabel;
+use stack_units::path::clean_from_root as clean;
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;

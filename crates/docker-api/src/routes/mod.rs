@@ -14,7 +14,6 @@ mod images;
 mod logs;
 mod networks;
 mod registry;
-mod swarm;
 mod system;
 mod usage;
 mod volumes;
@@ -32,11 +31,10 @@ use crate::decode::{DecodeError, Parameters};
 use crate::error::ApiError;
 use crate::surface;
 
-pub use self::swarm::{Answers, Departed, Journal};
-
 /// All routes, without their version.
-pub fn routes() -> Router<Daemon> {
-    swarm::routes()
+pub fn routes(daemon: Daemon) -> Router {
+    let swarm = daemon.cluster.routes();
+    Router::new()
         .route("/_ping", get(system::ping))
         .route("/version", get(system::version))
         .route("/info", get(system::info))
@@ -98,6 +96,8 @@ pub fn routes() -> Router<Daemon> {
         .route("/networks/{id}/disconnect", post(networks::disconnect))
         .route("/auth", post(registry::login))
         .route("/distribution/{*rest}", get(registry::inspect))
+        .with_state(daemon)
+        .merge(swarm)
         .fallback(refuse)
         .method_not_allowed_fallback(refuse)
 }

@@ -12,9 +12,9 @@ use stack_engine::container::{ContainerId, ContainerState};
 use stack_engine::events::Pruned;
 use stack_engine::network::{NetworkEndpoint, NetworkError, NetworkSettings, NetworkStatus};
 
+use super::Name;
 use super::exec::bytes;
 use super::images::{only, switch};
-use super::{Name, swarm};
 use crate::Daemon;
 use crate::cluster::{ClusterNetwork, Part};
 use crate::decode::create::{endpoint, endpoint_between};
@@ -235,7 +235,9 @@ impl Daemon {
 /// `DELETE /networks/{id}`.
 pub async fn remove(State(daemon): State<Daemon>, Name(name): Name) -> Result<StatusCode, ApiError> {
     match remove_named(&daemon, &name).await {
-        Err(ApiError::NoSuchNetwork { .. }) if daemon.departed.take(&name) => Ok(StatusCode::NO_CONTENT),
+        Err(ApiError::NoSuchNetwork { .. }) if daemon.cluster.was_removed_with_stack(&name) => {
+            Ok(StatusCode::NO_CONTENT)
+        }
         outcome => outcome,
     }
 }
@@ -244,7 +246,7 @@ async fn remove_named(daemon: &Daemon, name: &str) -> Result<StatusCode, ApiErro
     let mut found = daemon.network(name, true, None).await?;
     if found.between.is_some() && daemon.cluster.part().await == Part::Controller {
         let full = found.document.name.clone().unwrap_or_default();
-        if !swarm::leaving::wait_for_network(daemon, &full).await {
+        if !daemon.cluster.wait_for_network_users(&full).await {
             return Ok(StatusCode::NO_CONTENT);
         }
         found = daemon.network(&full, true, None).await?;

@@ -16,13 +16,11 @@ use stack_engine::container::ContainerState;
 use tokio_stream::wrappers::BroadcastStream;
 
 use crate::Daemon;
-use crate::cluster::Part;
 use crate::decode::{DecodeError, Parameters};
 use crate::encode::event::{EventFilter, Message, messages};
 use crate::encode::system::{self, Counts, Hardware};
 use crate::error::ApiError;
 use crate::host::Host;
-use crate::swarm::cluster;
 use crate::version::{ApiVersion, WITHOUT_BRIDGE_FILTER};
 
 /// `GET` and `HEAD /_ping`.
@@ -47,7 +45,7 @@ pub async fn info(
     State(daemon): State<Daemon>,
     Extension(version): Extension<ApiVersion>,
 ) -> Result<Json<serde_json::Value>, ApiError> {
-    let swarm = swarm(&daemon).await;
+    let swarm = daemon.cluster.info().await;
     let work = move || {
         let containers = daemon.engine.list();
         let running = containers.iter().filter(|one| matches!(one.state, ContainerState::Running { .. })).count();
@@ -81,18 +79,6 @@ pub async fn info(
     tokio::task::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)?
 }
 
-/// What `/info` says of the cluster. None: there is none.
-async fn swarm(daemon: &Daemon) -> Option<serde_json::Value> {
-    let membership = daemon.cluster.membership().await?;
-    if daemon.cluster.part().await == Part::Controller {
-        match daemon.cluster.glance().await {
-            Ok(sight) => return Some(cluster::info(&sight.state, sight.node)),
-            Err(error) => return Some(cluster::member_info(&membership, &error.to_string())),
-        }
-    }
-    Some(cluster::member_info(&membership, ""))
-}
-
 /// `GET /events`: what happened `since` a time, and what happens until `until`, one JSON document after another.
 pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Response, ApiError> {
     let filter = EventFilter::decode(parameters.filters()?)?;
@@ -108,7 +94,7 @@ pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Res
     // Either bound asks for the past, too.
     let since = since.unwrap_or(if until.is_some() { 0 } else { u64::MAX });
     let (of_host, coming_of_host) = daemon.engine.events().since(since);
-    let (mut past, coming_of_cluster) = daemon.journal.since(since);
+    let (mut past, coming_of_cluster) = daemon.cluster.events(since);
     past.extend(of_host.iter().flat_map(messages));
     past.sort_by_key(Message::time);
     let coming_of_host = BroadcastStream::new(coming_of_host).map_ok(|event| Arc::from(messages(&event)));

@@ -1,49 +1,6 @@
 //! Pure. Capabilities by name (capabilities(7), linux/capability.h), and the sets of containers.
 
-/// By number.
-const NAMES: [&str; 41] = [
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "DAC_READ_SEARCH",
-    "FOWNER",
-    "FSETID",
-    "KILL",
-    "SETGID",
-    "SETUID",
-    "SETPCAP",
-    "LINUX_IMMUTABLE",
-    "NET_BIND_SERVICE",
-    "NET_BROADCAST",
-    "NET_ADMIN",
-    "NET_RAW",
-    "IPC_LOCK",
-    "IPC_OWNER",
-    "SYS_MODULE",
-    "SYS_RAWIO",
-    "SYS_CHROOT",
-    "SYS_PTRACE",
-    "SYS_PACCT",
-    "SYS_ADMIN",
-    "SYS_BOOT",
-    "SYS_NICE",
-    "SYS_RESOURCE",
-    "SYS_TIME",
-    "SYS_TTY_CONFIG",
-    "MKNOD",
-    "LEASE",
-    "AUDIT_WRITE",
-    "AUDIT_CONTROL",
-    "SETFCAP",
-    "MAC_OVERRIDE",
-    "MAC_ADMIN",
-    "SYSLOG",
-    "WAKE_ALARM",
-    "BLOCK_SUSPEND",
-    "AUDIT_READ",
-    "PERFMON",
-    "BPF",
-    "CHECKPOINT_RESTORE",
-];
+use stack_oci::linux::{CAPABILITIES as NAMES, capability_number, is_all_capabilities};
 
 /// What Docker gives a container that asks for nothing.
 const DEFAULT: [&str; 14] = [
@@ -72,9 +29,7 @@ pub const ALL: Set = (1 << NAMES.len()) - 1;
 /// The bit of a capability, with or without `CAP_`, in any case; `None` when there is no such.
 #[must_use]
 pub fn bit(name: &str) -> Option<Set> {
-    let upper = name.to_ascii_uppercase();
-    let plain = upper.strip_prefix("CAP_").unwrap_or(&upper);
-    NAMES.iter().position(|known| *known == plain).map(|number| 1 << number)
+    capability_number(name).map(|number| 1 << number)
 }
 
 /// The set that remains after additions and removals, which Docker applies in this order: `ALL` first, then names.
@@ -82,7 +37,7 @@ pub fn bit(name: &str) -> Option<Set> {
 /// # Errors
 /// The name that is no capability.
 pub fn resolve(add: &[String], drop: &[String], privileged: bool) -> Result<Set, String> {
-    let is_all = |name: &String| name.eq_ignore_ascii_case("ALL") || name.eq_ignore_ascii_case("CAP_ALL");
+    let is_all = |name: &String| is_all_capabilities(name);
     let bits = |names: &[String]| -> Result<Set, String> {
         names
             .iter()

@@ -18,7 +18,6 @@ mod restart;
 mod roots;
 mod runtimes;
 mod shim;
-mod signals;
 mod spec;
 mod users;
 
@@ -48,7 +47,6 @@ pub(crate) use restart::pause_after;
 pub use roots::{BoxFuture, OverlayDirectories, RootError, RootImage, Roots};
 pub use runtimes::{RuntimeProgram, Runtimes};
 pub(crate) use shim::{Shim, ShimProgram, is_absent, kill_shims_of, spawn as spawn_shim, try_user_namespace};
-pub use signals::number as signal_number;
 pub use spec::{ContainerVolume, SpecError, USUAL_MASKED_PATHS, USUAL_READ_ONLY_PATHS, check, stop_signal, volumes};
 pub(crate) use spec::{arguments, environment, hostname};
 pub use stack_oci::{DeviceMapping, Health, Healthcheck, ImageDefaults, Ulimit, image_defaults};

@@ -1,7 +1,7 @@
 //! Records of containers on disk: `containers/ID/record.json`, written before any action.
 
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io::{self};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,6 +15,7 @@ use super::errors::RecordError;
 use super::roots::OverlayDirectories;
 use crate::config::{ContainerConfig, ContainerId};
 use crate::selinux::SelinuxLabels;
+use stack_durable::{Replacement, sync_directory};
 use stack_faults::crash_point;
 use stack_oci::ImageDefaults;
 
@@ -120,15 +121,15 @@ impl Records {
         let path = directory.join("record.json");
         let write = || -> io::Result<()> {
             let is_new = !path.exists();
-            let mut file = tempfile::Builder::new().prefix(UNNAMED).tempfile_in(&directory)?;
-            file.write_all(&serde_json::to_vec(record)?)?;
-            file.as_file().sync_all()?;
+            let file =
+                Replacement::concurrent(&path, stack_durable::PRIVATE, UNNAMED)?.with(&serde_json::to_vec(record)?)?;
+            file.file().sync_all()?;
             crash_point!("record.written");
-            file.persist(&path)?;
+            file.rename()?;
             crash_point!("record.named");
-            File::open(&directory)?.sync_all()?;
+            sync_directory(&directory)?;
             if is_new {
-                File::open(&self.root)?.sync_all()?;
+                sync_directory(&self.root)?;
             }
             Ok(())
         };
@@ -222,8 +223,8 @@ impl Records {
         let moved = || -> io::Result<()> {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(&aside)?;
             fs::rename(self.directory(id), &place)?;
-            File::open(&aside)?.sync_all()?;
-            File::open(&self.root)?.sync_all()
+            sync_directory(&aside)?;
+            sync_directory(&self.root)
         };
         moved().map_err(|source| RecordError::Disk { what: "move", path: self.directory(id), source })?;
         Ok(place)

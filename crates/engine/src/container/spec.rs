@@ -10,7 +10,6 @@ use stack_shim::launch::{
     Namespaces, Process, Propagation, Root, Users,
 };
 
-use super::signals;
 use crate::cdi::{self, Injection};
 use crate::cgroup::{DeviceRule, Hierarchies};
 use crate::config::{
@@ -22,6 +21,7 @@ use crate::selinux::SelinuxLabels;
 pub use mounts::{ContainerVolume, volumes};
 use mounts::{bind, chosen_mounts, label_files, mapped, outside_proc, propagation, system_mounts, tmpfs_options};
 use stack_oci::ImageDefaults;
+use stack_oci::linux::{ULIMITS, signal_number};
 
 /// `PATH` of a container whose image sets none, as Docker has it.
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -47,25 +47,6 @@ fn masked_of_processors(processors: usize) -> impl Iterator<Item = String> {
 }
 /// Docker's read-only paths.
 pub const USUAL_READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
-/// Resource limits by name (getrlimit(2)); the position is the number on all processors that we run on.
-const LIMITS: [&str; 16] = [
-    "cpu",
-    "fsize",
-    "data",
-    "stack",
-    "core",
-    "rss",
-    "nproc",
-    "nofile",
-    "memlock",
-    "as",
-    "locks",
-    "sigpending",
-    "msgqueue",
-    "nice",
-    "rtprio",
-    "rttime",
-];
 
 /// What is wrong with a configuration, so that no host could run it.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -313,7 +294,7 @@ pub fn arguments(config: &ContainerConfig, image: &ImageDefaults) -> Result<Vec<
 pub fn stop_signal(config: &ContainerConfig, image: &ImageDefaults) -> Result<i32, SpecError> {
     match config.stop_signal.as_ref().or(image.stop_signal.as_ref()) {
         None => Ok(libc::SIGTERM),
-        Some(text) => signals::number(text).ok_or_else(|| SpecError::Signal { text: text.clone() }),
+        Some(text) => signal_number(text).ok_or_else(|| SpecError::Signal { text: text.clone() }),
     }
 }
 
@@ -395,7 +376,7 @@ fn limits(config: &ContainerConfig) -> Result<Vec<Limit>, SpecError> {
         .iter()
         .map(|(name, limit)| {
             let refuse = |reason| SpecError::Ulimit { name: name.clone(), reason };
-            let resource = LIMITS
+            let resource = ULIMITS
                 .iter()
                 .position(|known| known == name)
                 .and_then(|position| u32::try_from(position).ok())

@@ -13,7 +13,6 @@ use std::io;
 use std::path::PathBuf;
 
 pub use files::Files;
-pub use path::clean;
 pub(crate) use path::{Found, NoExtraction, examine, extraction_point};
 pub use transfer::{ArchiveStream, PieceWriter, outgoing};
 pub(crate) use view::{Base, View, ViewMount, ViewPlan, ViewSource};

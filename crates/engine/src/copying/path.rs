@@ -1,6 +1,8 @@
 //! Paths in a container: their properties, and the destination of an archive. The kernel resolves them below the root of the
 //! view.
 
+pub(super) use stack_units::path::clean_from_root as clean;
+
 use std::ffi::OsStr;
 use std::io;
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
@@ -20,20 +22,6 @@ pub(crate) struct Found {
     pub stat: PathStat,
     /// What it is called in an archive.
     pub archived: Vec<u8>,
-}
-
-/// A path from the root without doubled slashes, `.`, `..` and a slash at its end. `..` is taken by name.
-#[must_use]
-pub fn clean(path: &str) -> String {
-    let mut parts: Vec<&str> = Vec::new();
-    for part in path.split('/') {
-        match part {
-            "" | "." => {}
-            ".." => drop(parts.pop()),
-            part => parts.push(part),
-        }
-    }
-    format!("/{}", parts.join("/"))
 }
 
 /// A path as Docker reads it: from the root whatever it begins with, `..` taken by name, and a slash or `/.` at the end kept,

@@ -9,8 +9,7 @@ use super::subject::{Attributes, Tag};
 use super::values;
 use crate::config::Logging;
 
-/// The drivers that there are.
-pub const DRIVERS: [&str; 7] = ["fluentd", "gelf", "journald", "json-file", "local", "none", "syslog"];
+pub use stack_oci::container::LOG_DRIVERS as DRIVERS;
 
 /// A file that is full is followed by the next one.
 const MAX_BYTES: u64 = 20 << 20;

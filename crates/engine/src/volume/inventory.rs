@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -86,15 +86,12 @@ impl Volumes {
         if volume.generation >= generation {
             return Ok(());
         }
-        let directory = self.root.join(name);
-        let (record, new) = (directory.join(RECORD), directory.join(format!("{RECORD}.new")));
+        let record = self.root.join(name).join(RECORD);
         let write = || -> io::Result<()> {
-            let mut file = fs::File::create(&new)?;
-            file.write_all(&serde_json::to_vec_pretty(&Volume { generation, ..volume })?)?;
-            file.set_modified(fs::metadata(&record)?.modified()?)?;
-            file.sync_all()?;
-            fs::rename(&new, &record)?;
-            fs::File::open(&directory)?.sync_all()
+            let content = serde_json::to_vec_pretty(&Volume { generation, ..volume })?;
+            let replacement = stack_durable::Replacement::new(&record, stack_durable::PUBLIC)?.with(&content)?;
+            replacement.file().set_modified(fs::metadata(&record)?.modified()?)?;
+            replacement.commit()
         };
         write().map_err(|source| VolumeError::Disk { what: "update", name: name.to_owned(), source })?;
         self.note_change(name);

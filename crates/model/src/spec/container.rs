@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 use super::is_false;
 use crate::files::{FileKind, FileReference};
@@ -14,7 +15,7 @@ use crate::time::Milliseconds;
 use stack_oci::{DeviceMapping, Digest, Ulimit};
 
 /// An image: as the user wrote it, and what that meant when it was deployed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Image {
     /// As in the stack file: `nginx`, `registry.example:5000/team/app:1.2`, `app@sha256:…`.
@@ -25,7 +26,7 @@ pub struct Image {
 }
 
 /// What a container runs and what surrounds it. `None` always means "as the image says, or the engine's default".
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerSpec {
     /// The root file system and its defaults.
@@ -65,6 +66,7 @@ pub struct ContainerSpec {
     pub extra_hosts: Vec<(String, String)>,
     /// Name servers in place of the host's.
     #[serde(default)]
+    #[schema(value_type = Vec<String>)]
     pub dns: Vec<IpAddr>,
     /// Search domains in place of the host's.
     #[serde(default)]
@@ -229,7 +231,7 @@ impl ContainerSpec {
 }
 
 /// Which seccomp profile filters a container's system calls.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum SeccompProfile {
     /// Docker's default profile.
@@ -242,7 +244,7 @@ pub enum SeccompProfile {
 }
 
 /// Which profile of AppArmor confines a container's processes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AppArmorProfile {
     /// The engine's own where the host has AppArmor, none for a privileged container.
@@ -261,7 +263,7 @@ impl AppArmorProfile {
 }
 
 /// What a container asks for in place of the SELinux label that its host would give it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct SelinuxOptions {
     /// Its processes have no label of their own.
@@ -291,7 +293,7 @@ impl SelinuxOptions {
 }
 
 /// For whom the files of a mount are labelled.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Relabel {
     /// For all containers of the host (`z`).
@@ -301,7 +303,7 @@ pub enum Relabel {
 }
 
 /// Which network namespace a container has.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
     /// Its own, attached to the networks of the service.
@@ -314,7 +316,7 @@ pub enum NetworkMode {
 }
 
 /// Whether a container has its own namespace of some kind.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NamespaceMode {
     /// Its own.
@@ -332,7 +334,7 @@ impl NamespaceMode {
 }
 
 /// Whose users those of a container are.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UserNamespaceMode {
     /// As its host is set.
@@ -352,7 +354,7 @@ impl UserNamespaceMode {
 }
 
 /// When an image is looked for in its registry. What a host runs is the pinned digest in every case.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PullPolicy {
     /// The host has it, or gets it.
@@ -365,7 +367,7 @@ pub enum PullPolicy {
 }
 
 /// One file system in a container.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Mount {
     /// Absolute, in the container.
@@ -378,7 +380,7 @@ pub struct Mount {
 }
 
 /// What is mounted.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum MountSource {
     /// A path of the host.
@@ -438,7 +440,7 @@ pub enum MountSource {
 }
 
 /// How a container's health is found out.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Healthcheck {
     /// `NONE` disables the image's; `CMD` and arguments; `CMD-SHELL` and one shell line. Empty: the image's test.
@@ -461,7 +463,7 @@ pub struct Healthcheck {
 }
 
 /// Where a container's output goes.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Logging {
     /// `None`: the engine's default, `local`. The engine names those that it has.

@@ -6,11 +6,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use stack_oci::Protocol;
+use utoipa::ToSchema;
 
 use super::is_false;
 
 /// One port that hosts publish.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PublishedPort {
     /// In the container.
@@ -29,6 +30,7 @@ pub struct PublishedPort {
     pub mode: PublishMode,
     /// Only on this address of the host; `None`: on all.
     #[serde(default)]
+    #[schema(value_type = Option<String>)]
     pub host_ip: Option<IpAddr>,
     /// Connections begin with a header of the PROXY protocol, version 2, which says who asks. TCP only.
     #[serde(default, skip_serializing_if = "is_false")]
@@ -41,7 +43,7 @@ const fn is_zero(value: &i64) -> bool {
 }
 
 /// Whether each task owns a published port on its host.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PublishMode {
     /// All tasks of the service on a host share it.
@@ -52,7 +54,7 @@ pub enum PublishMode {
 }
 
 /// How a service is on one network.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkAttachment {
     /// Further names of the service there.
@@ -60,9 +62,11 @@ pub struct NetworkAttachment {
     pub aliases: Vec<String>,
     /// The address of its only task there, in the network's IPv4 subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub address: Option<Ipv4Addr>,
     /// The address of its only task there, in the network's IPv6 subnet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub ipv6_address: Option<Ipv6Addr>,
     /// The name of the interface in the container; `None`: `eth` and a number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -76,7 +80,7 @@ pub struct NetworkAttachment {
 }
 
 /// One network of a stack.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSpec {
     /// The name in the cluster; `STACK_KEY` unless said otherwise.
@@ -108,5 +112,6 @@ pub struct NetworkSpec {
     pub mtu: Option<u32>,
     /// At most one of each family; a family without one takes it from the cluster's pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schema(value_type = Vec<String>)]
     pub subnets: Vec<IpNet>,
 }

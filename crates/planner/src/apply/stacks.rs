@@ -251,7 +251,7 @@ pub(super) fn services_of<'a>(state: &'a State, stack: &'a StackName) -> impl It
 
 /// What a task of the service runs: the service's container with everything of the stack that it names.
 fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Result<TaskSpec, Rejected> {
-    let full_name = |given: Option<&String>, name: &str| networks::full_name(&stack.name, given, name);
+    let full_name = |given: Option<&String>, name: &str| stack.name.full_name(given, name);
     let mut networks = BTreeMap::new();
     if service.container.network_mode == NetworkMode::Networks {
         let own_name = key.service.as_str().to_owned();

@@ -5,7 +5,6 @@
     clippy::expect_used,
     clippy::panic,
     clippy::result_large_err,
-    missing_docs,
     reason = "a test that cannot go on fails"
 )]
 

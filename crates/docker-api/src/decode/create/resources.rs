@@ -99,25 +99,8 @@ fn storage_size(host: &HostConfig) -> Result<Option<u64>, CreationError> {
     Ok(size)
 }
 
-/// A number of bytes as Docker has them: `10G`, `1.5gb`, `512 MiB`, each unit 1024 times the one before.
 fn bytes(text: &str) -> Option<u64> {
-    let text = text.trim();
-    let end = text.find(|character: char| !character.is_ascii_digit() && character != '.').unwrap_or(text.len());
-    let (number, unit) = text.split_at(end);
-    let unit = unit.trim_start().to_ascii_lowercase();
-    let factor = match unit.strip_suffix('b').unwrap_or(&unit).trim_end_matches('i') {
-        "" if unit != "i" && unit != "ib" => 1.0,
-        "k" => 1024.0,
-        "m" => 1_048_576.0,
-        "g" => 1_073_741_824.0,
-        "t" => 1_099_511_627_776.0,
-        "p" => 1_125_899_906_842_624.0,
-        _ => return None,
-    };
-    let bytes = number.parse::<f64>().ok()? * factor;
-    // Exact where it fits: nothing has more bytes than 2 to the power of 53.
-    #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is within what the type can hold")]
-    (bytes.is_finite() && (0.0..9.0e15).contains(&bytes)).then_some(bytes as u64)
+    stack_units::size::binary(text).ok()
 }
 
 /// The limits of a container that is there, with those that are named in place of its own.

@@ -8,11 +8,12 @@ mod program_tests;
 mod table;
 
 use std::fs;
-use std::io::{self, Write};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 
 pub use profile::{Action, Comparison, Condition, Filter, ProfileError, Rule, default_profile, parse};
 use sha2::{Digest, Sha256};
+use stack_durable::Replacement;
 use stack_faults::crash_point;
 
 /// Why a filter could not be made.
@@ -78,11 +79,12 @@ pub fn cached(directory: &Path, filter: &Filter) -> Result<PathBuf, FilterError>
     let bytes = program::bytes(&program);
     let keep = |source| FilterError::Keep { path: path.clone(), source };
     fs::create_dir_all(directory).map_err(keep)?;
-    let mut file = tempfile::Builder::new().prefix(UNNAMED).tempfile_in(directory).map_err(keep)?;
-    file.write_all(&bytes).map_err(keep)?;
-    file.as_file().sync_all().map_err(keep)?;
+    let file = Replacement::concurrent(&path, stack_durable::PRIVATE, UNNAMED)
+        .and_then(|file| file.with(&bytes))
+        .map_err(keep)?;
+    file.file().sync_all().map_err(keep)?;
     crash_point!("filter.written");
-    file.persist(&path).map_err(|error| keep(error.error))?;
+    file.rename().map_err(keep)?;
     Ok(path)
 }
 

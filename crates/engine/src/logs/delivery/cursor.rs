@@ -63,9 +63,7 @@ impl CursorFile {
 
     /// Puts it in place of the one before. It is not synced: what a power cut takes is sent twice.
     pub fn save(&self, cursor: &Cursor) -> io::Result<()> {
-        let partial = self.path.with_extension("partial");
-        fs::write(&partial, serde_json::to_vec(cursor)?)?;
-        fs::rename(&partial, &self.path)
+        stack_durable::write_unsynced(&self.path, stack_durable::PUBLIC, &serde_json::to_vec(cursor)?)
     }
 }
 

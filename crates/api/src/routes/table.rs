@@ -1,0 +1,302 @@
+//! The route table. Each line has a name, method, path, `?Query`, the permitted caller, request `=>` response, and a summary.
+//!
+//! A body is `none`, a JSON document `Name`, a JSON array `[Name]`, or in parentheses a type of [`crate::operation`].
+
+use stack_model::{HostState, Report};
+
+use super::{Caller, Route};
+use crate::backups::{BackupTargetRequest, RestoredImagesView, StoredBackupView, VerifiedBackupView};
+use crate::bodies::{
+    CertificateRequest, CertificateResponse, CheckImagesRequest, CreateFileRequest, CreateImageTokenRequest,
+    DeployRequest, ImageQuery, ImportQuery, InitRequest, JoinClusterRequest, JoinRequest, JoinResponse, LogQuery,
+    PruneImagesRequest, PullRequest, PutNetworkRequest, RemoveNodeQuery, RestartRequest, ScaleRequest,
+    SetRegistryRequest, SetTrustRequest, StackQuery, StatusQuery, TaskQuery, UpdateNodeRequest,
+};
+use crate::builds::{
+    AgentAnswer, BuildCacheView, BuildContextView, BuildFilesView, BuildImageRequest, BuildLine, KeptImageView,
+    KeptImagesRequest, PruneBuildsRequest,
+};
+use crate::changes::{
+    EditStackRequest, EventQuery, EventView, LabelFileRequest, RollbackRequest, RollbackResponse, ServicesRequest,
+    SetRoleRequest, VersionView,
+};
+use crate::examination::{ExaminationView, ExamineRequest, HostExamination};
+use crate::operation::{
+    Binary, Frames, Json, JsonArray, JsonLines, Labels, Metrics, Opaque, Operation, Plain, Query, WithProgress,
+};
+use crate::recovery::{ClusterBackup, ConfirmedView, LeaveRequest, RecoveryView, RestoreRequest};
+use crate::session::{
+    AllNetworksQuery, AssignmentQuery, AssignmentResponse, BlobQuery, CopiesRequest, CopiesResponse, GuestsRequest,
+    GuestsResponse, HeartbeatRequest, HeartbeatResponse, ImagesAnswer, ImagesRequest, LeavingRequest, NetworksRequest,
+    NetworksResponse, RegisterRequest, RegisterResponse, RegistryAnswer, RegistryRequest, RoleRequest, RoleResponse,
+};
+use crate::shipping::{HostMountPreview, HostMountRequest, MountPreview, MountRequest};
+use crate::standby::{
+    ChangesQuery, HostPromoteRequest, OfferRoundRequest, PromoteRequest, PromotedView, ReceiveRoundRequest,
+    ReleaseStandbyRequest, RoundOffer, SetAsideRequest,
+};
+use crate::tasks::usage::{HostUsage, NodeUsage};
+use crate::tasks::{
+    AttachRequest, Ended, ExecRequest, ForwardRequest, HostRunRequest, PathQuery, PathView, PutFilesQuery, RunRequest,
+};
+use crate::views::{
+    CheckedView, ClusterImageView, ClusterView, DeployResponse, FileView, HistoryView, HostNetworksView,
+    ImageTokenView, ImageView, LocalView, MemberView, NetworkView, NodeView, PlanView, PrunedView, PullLine,
+    RegistryView, RemovedNodeView, ServiceView, StackDetail, StackStatus, StackView, TaskView, TokensView, TrustView,
+    VolumeView, Written,
+};
+use crate::volumes::{
+    BackupQuery, FetchVolumeRequest, HostBackupQuery, HostRemoveQuery, HostRestoreQuery, HostVolumeView,
+    HostVolumesQuery, LastBackupView, MoveVolumeRequest, OfferVolumeRequest, RemovedVolumeView, RestoreQuery,
+    RestoredVolumeView, SaveVolumeRequest, TransferQuery, UnusedVolumeView, VolumeDetail, VolumeNodeQuery,
+    VolumesQuery,
+};
+
+type LogLine = crate::views::LogLine<'static>;
+
+macro_rules! query_type {
+    () => { () };
+    ($query:ident) => { Query<$query> };
+}
+
+macro_rules! body_type {
+    (none) => { () };
+    ($name:ident) => { Json<$name> };
+    ([$name:ident]) => { JsonArray<$name> };
+    (($other:ty)) => { $other };
+}
+
+macro_rules! schema_name {
+    (none) => {
+        None
+    };
+    ($name:ident) => {
+        Some(stringify!($name))
+    };
+    ([$name:ident]) => {
+        Some(concat!(stringify!($name), "[]"))
+    };
+    ((JsonLines<$name:ident>)) => {
+        Some(stringify!($name))
+    };
+    ((WithProgress<$name:ident, $progress:ident>)) => {
+        Some(stringify!($name))
+    };
+    (($other:ty)) => {
+        None
+    };
+}
+
+macro_rules! routes {
+    ($($group:ident {
+        $($name:ident = $method:literal $path:literal $(?$query:ident)? $caller:ident $request:tt => $response:tt, $summary:literal;)*
+    })*) => {
+        $(
+            $(
+                #[doc = $summary]
+                pub const $name: Route = Route {
+                    method: $method,
+                    path: $path,
+                    caller: Caller::$caller,
+                    summary: $summary,
+                    request: schema_name!($request),
+                    response: schema_name!($response),
+                };
+            )*
+            /// A part of [`all`](super::all).
+            pub const $group: &[Route] = &[$($name),*];
+        )*
+
+        /// The same routes with their types, for servers.
+        pub mod operations {
+            use super::*;
+
+            $($(
+                #[doc = $summary]
+                pub const $name: Operation<query_type!($($query)?), body_type!($request), body_type!($response)> =
+                    Operation::new(super::$name);
+            )*)*
+        }
+
+        pub(crate) fn describe(builder: &mut crate::openapi::Builder) {
+            $($(builder.add(operations::$name);)*)*
+        }
+    };
+}
+
+routes! {
+    GENERAL {
+        LOCAL = "GET" "/v1/local" Local none => LocalView, "Status of this host";
+        CLUSTER_INIT = "POST" "/v1/cluster/init" Local InitRequest => MemberView, "Make a new cluster of this host";
+        CLUSTER_JOIN = "POST" "/v1/cluster/join" Local JoinClusterRequest => MemberView, "Make this host a member of a cluster";
+        RECOVERY = "GET" "/v1/cluster/recovery" Local none => RecoveryView, "The state that a recovery on this host would go on with";
+        RECOVER = "POST" "/v1/cluster/recover" Local none => MemberView, "Go on with this controller alone after the loss of the majority";
+        RESTORE = "POST" "/v1/cluster/restore" Local RestoreRequest => MemberView, "Make this host the first one of a cluster from a backup";
+        CLUSTER_LEAVE = "POST" "/v1/cluster/leave" Local LeaveRequest => none, "End the membership of this host";
+        JOIN = "POST" "/v1/join" Anyone JoinRequest => JoinResponse, "Become a member, with a token";
+        CERTIFICATE = "POST" "/v1/certificate" Renewing CertificateRequest => CertificateResponse, "Renew the node's own certificate";
+        OPERATORS = "POST" "/v1/operators" Operator CertificateRequest => CertificateResponse, "A certificate for a person's context";
+        CLUSTER = "GET" "/v1/cluster" Operator none => ClusterView, "The cluster, its controllers and the leader";
+        CLUSTER_BACKUP = "GET" "/v1/cluster/backup" Operator none => ClusterBackup, "The whole state of the cluster, with its keys and secrets";
+        CLUSTER_BACKUP_WITH_IMAGES = "GET" "/v1/cluster/backup/full" Operator none => (Binary), "The state of the cluster, and after it the blobs of its images";
+        RESTORE_IMAGES = "PUT" "/v1/cluster/backup/images" Operator (Binary) => RestoredImagesView, "Store the blobs of a backup of the cluster";
+        CONFIRM_UPGRADE = "POST" "/v1/cluster/confirm-upgrade" Operator none => [ConfirmedView], "Remove the records that hosts keep of an earlier release";
+        TOKENS = "GET" "/v1/cluster/tokens" Operator none => TokensView, "The join tokens";
+        ROTATE_TOKEN = "POST" "/v1/cluster/tokens/{role}/rotate" Operator none => TokensView, "Replace a join token";
+        STACKS = "GET" "/v1/stacks" Operator none => [StackView], "All stacks";
+        STACK = "GET" "/v1/stacks/{stack}" Operator none => StackDetail, "One stack, with its spec";
+        DEPLOY = "PUT" "/v1/stacks/{stack}" Operator DeployRequest => DeployResponse, "Deploy a stack";
+        REMOVE_STACK = "DELETE" "/v1/stacks/{stack}" Operator none => Written, "Remove a stack";
+        PREVIEW_MOUNT = "POST" "/v1/stacks/{stack}/mounts/preview" Operator MountRequest => MountPreview, "Compare the files of a relative mount with the cluster";
+        PLAN = "POST" "/v1/stacks/{stack}/plan" Operator DeployRequest => PlanView, "Preview of a deploy";
+        STACK_STATUS = "GET" "/v1/stacks/{stack}/status" ?StatusQuery Operator none => StackStatus, "How a stack stands, waiting for news if asked";
+        SERVICES = "GET" "/v1/services" ?StackQuery Operator none => [ServiceView], "All services, or those of a stack";
+        NODES = "GET" "/v1/nodes" Operator none => [NodeView], "All nodes";
+        NODE = "GET" "/v1/nodes/{node}" Operator none => NodeView, "One node, by name or id";
+        UPDATE_NODE = "PATCH" "/v1/nodes/{node}" Operator UpdateNodeRequest => NodeView, "Drain, activate or label a node";
+        SET_ROLE = "PUT" "/v1/nodes/{node}/role" Operator SetRoleRequest => Written, "Promote or demote a node";
+        REMOVE_NODE = "DELETE" "/v1/nodes/{node}" ?RemoveNodeQuery Operator none => RemovedNodeView, "Remove a node from the cluster";
+        NODE_IMAGES = "GET" "/v1/nodes/{node}/images" Operator none => [ImageView], "The images of one host";
+        NODE_IMAGE_LOAD = "POST" "/v1/nodes/{node}/images/load" Operator (Binary) => [ImageView], "Load an archive on one host";
+        NODE_IMAGE_IMPORT = "POST" "/v1/nodes/{node}/images/import" ?ImportQuery Operator (Binary) => ImageView, "Make an image of a root file system on one host";
+        NODE_IMAGE_PULL = "POST" "/v1/nodes/{node}/images/pull" Operator PullRequest => (WithProgress<ImageView, PullLine>), "Pull an image on one host";
+        NODE_IMAGE_REMOVE = "DELETE" "/v1/nodes/{node}/images" ?ImageQuery Operator none => [ImageView], "Remove an image from one host";
+        NODE_IMAGE_PRUNE = "POST" "/v1/nodes/{node}/images/prune" Operator PruneImagesRequest => PrunedView, "Remove the unused images of one host";
+        NODE_IMAGE_HISTORY = "GET" "/v1/nodes/{node}/images/history" ?ImageQuery Operator none => [HistoryView], "The steps that made an image";
+        NODE_IMAGE_CHECK = "POST" "/v1/nodes/{node}/images/check" Operator CheckImagesRequest => CheckedView, "Check and repair the images of one host";
+        NODE_BUILD_CONTEXT = "POST" "/v1/nodes/{node}/build/context" Operator (Binary) => BuildContextView, "List the files of a build for one host";
+        NODE_BUILD_FILES = "POST" "/v1/nodes/{node}/build/files" Operator (Binary) => BuildFilesView, "Send files of a build to one host";
+        NODE_BUILD = "POST" "/v1/nodes/{node}/build" Operator BuildImageRequest => (JsonLines<BuildLine>), "Build an image on one host";
+        NODE_BUILD_AGENT = "POST" "/v1/nodes/{node}/build/agent" Operator AgentAnswer => none, "Answer a build that asks an SSH agent of its client";
+        NODE_BUILD_CACHE = "GET" "/v1/nodes/{node}/build/cache" Operator none => [BuildCacheView], "The build cache of one host";
+        NODE_BUILD_PRUNE = "POST" "/v1/nodes/{node}/build/prune" Operator PruneBuildsRequest => PrunedView, "Reduce the build cache of one host";
+        IMAGES = "GET" "/v1/images" Operator none => [ClusterImageView], "The images that the cluster keeps itself";
+        KEPT_IMAGES = "POST" "/v1/images/kept" Operator KeptImagesRequest => [KeptImageView], "What the cluster keeps by some names, and the builds that made it";
+        REMOVE_IMAGE = "DELETE" "/v1/images" ?ImageQuery Operator none => Written, "Remove an image from the cluster";
+        PRUNE_IMAGES = "POST" "/v1/images/prune" Operator PruneImagesRequest => Written, "Remove images of the cluster that no service needs";
+        IMAGE_TOKENS = "GET" "/v1/image-tokens" Operator none => [ImageTokenView], "Logins of the cluster's registry";
+        CREATE_IMAGE_TOKEN = "POST" "/v1/image-tokens/{name}" Operator CreateImageTokenRequest => Written, "Make a login of the cluster's registry";
+        REMOVE_IMAGE_TOKEN = "DELETE" "/v1/image-tokens/{name}" Operator none => Written, "Remove a login of the cluster's registry";
+        TRUST = "GET" "/v1/trust" Operator none => [TrustView], "Rules for signed images";
+        SET_TRUST = "PUT" "/v1/trust/{name}" Operator SetTrustRequest => Written, "Make a rule for signed images";
+        REMOVE_TRUST = "DELETE" "/v1/trust/{name}" Operator none => Written, "Remove a rule for signed images";
+        REGISTRIES = "GET" "/v1/registries" Operator none => [RegistryView], "Registries that the cluster has credentials for";
+        SET_REGISTRY = "PUT" "/v1/registries/{registry}" Operator SetRegistryRequest => Written, "Set a registry's credential";
+        REMOVE_REGISTRY = "DELETE" "/v1/registries/{registry}" Operator none => Written, "Forget a registry's credential";
+        NETWORKS = "GET" "/v1/networks" Operator none => [NetworkView], "Overlay networks";
+        NETWORK = "GET" "/v1/networks/{network}" Operator none => NetworkView, "One network and its members";
+        PUT_NETWORK = "PUT" "/v1/networks/{network}" Operator PutNetworkRequest => Written, "Make a network by hand, or change one";
+        REMOVE_NETWORK = "DELETE" "/v1/networks/{network}" Operator none => Written, "Remove a network that was made by hand";
+        VOLUMES = "GET" "/v1/volumes" ?VolumesQuery Operator none => [VolumeView], "The volumes of stacks, and the hosts that have their data";
+        FORGET_VOLUME = "DELETE" "/v1/volumes/{volume}" Operator none => Written, "Give up the data of a volume: its tasks may start elsewhere";
+        VOLUME = "GET" "/v1/volumes/{volume}" Operator none => VolumeDetail, "One volume, with its hosts, size and users";
+        REMOVE_VOLUME = "DELETE" "/v1/volumes/{volume}/data" ?VolumeNodeQuery Operator none => [RemovedVolumeView], "Remove the data of a volume from its hosts";
+        BACKUP_VOLUME = "GET" "/v1/volumes/{volume}/data" ?BackupQuery Operator none => (Binary), "The data of a volume, as a tar archive";
+        RESTORE_VOLUME = "PUT" "/v1/volumes/{volume}/data" ?RestoreQuery Operator (Binary) => RestoredVolumeView, "Replace the data of a volume by a tar archive";
+        MOVE_VOLUME = "POST" "/v1/volumes/{volume}/move" Operator MoveVolumeRequest => Written, "Move a volume to another host";
+        PROMOTE_VOLUME = "POST" "/v1/volumes/{volume}/promote" Operator PromoteRequest => PromotedView, "Continue with the standby copy of a volume whose host is lost";
+        UNUSED_VOLUMES = "GET" "/v1/unused-volumes" Operator none => [UnusedVolumeView], "The volumes on the hosts that no service and no container has";
+        VOLUME_BACKUPS = "GET" "/v1/volumes/{volume}/backups" ?VolumeNodeQuery Operator none => [StoredBackupView], "The backups of a volume in its directory or bucket";
+        RUN_BACKUP = "POST" "/v1/volumes/{volume}/backups" Operator none => LastBackupView, "Back up a volume now";
+        VOLUME_BACKUP = "GET" "/v1/volumes/{volume}/backups/{backup}" ?VolumeNodeQuery Operator none => (Binary), "One backup of a volume, as it is stored";
+        VERIFY_BACKUP = "POST" "/v1/backups/verify" Operator (Binary) => VerifiedBackupView, "Read the archive of a volume to its end, and compare its digest";
+        DOCTOR = "POST" "/v1/doctor" Operator none => ExaminationView, "Examine every host and the ways between them";
+        SECRETS = "GET" "/v1/secrets" Operator none => [FileView], "All secrets, without their content";
+        SECRET = "GET" "/v1/secrets/{name}" Operator none => FileView, "One secret, without its content";
+        CREATE_SECRET = "POST" "/v1/secrets/{name}" Operator CreateFileRequest => Written, "Make a secret by hand";
+        LABEL_SECRET = "PATCH" "/v1/secrets/{name}" Operator LabelFileRequest => Written, "Set the labels of a secret that was made by hand";
+        REMOVE_SECRET = "DELETE" "/v1/secrets/{name}" Operator none => Written, "Remove a secret that was made by hand";
+        CONFIGS = "GET" "/v1/configs" Operator none => [FileView], "All configs";
+        CONFIG = "GET" "/v1/configs/{name}" Operator none => FileView, "One config";
+        CREATE_CONFIG = "POST" "/v1/configs/{name}" Operator CreateFileRequest => Written, "Make a config by hand";
+        LABEL_CONFIG = "PATCH" "/v1/configs/{name}" Operator LabelFileRequest => Written, "Set the labels of a config that was made by hand";
+        REMOVE_CONFIG = "DELETE" "/v1/configs/{name}" Operator none => Written, "Remove a config that was made by hand";
+        NODE_REGISTER = "POST" "/v1/node/register" Node RegisterRequest => RegisterResponse, "Registration of a node";
+        NODE_ROLE = "POST" "/v1/node/role" Node RoleRequest => RoleResponse, "A node gets the certificate for its new role";
+        NODE_LEAVE = "POST" "/v1/node/leave" Node LeavingRequest => RemovedNodeView, "A node ends its membership";
+        NODE_HEARTBEAT = "POST" "/v1/node/heartbeat" Node HeartbeatRequest => HeartbeatResponse, "A node is alive";
+        NODE_ASSIGNMENT = "GET" "/v1/node/assignment" ?AssignmentQuery Node none => AssignmentResponse, "The assignment of a node, when it changes";
+        NODE_NETWORKS = "POST" "/v1/node/networks" Node NetworksRequest => NetworksResponse, "The documents of a node's networks, when they change";
+        NODE_GUESTS = "POST" "/v1/node/guests" Node GuestsRequest => GuestsResponse, "Which of a node's containers outside of stacks are on networks";
+        NODE_ALL_NETWORKS = "GET" "/v1/node/all-networks" ?AllNetworksQuery Node none => [NetworkView], "All overlay networks, for the Docker API of a node";
+        NODE_IMAGE_SOURCES = "POST" "/v1/node/image-sources" Node ImagesRequest => ImagesAnswer, "Where a node gets an image, and who may have it";
+        NODE_COPIES = "POST" "/v1/node/copies" Node CopiesRequest => CopiesResponse, "The images of the cluster that a node keeps";
+        NODE_REGISTRY = "POST" "/v1/node/registry" Node RegistryRequest => RegistryAnswer, "Names and tags, for the registry that a node offers";
+        NODE_REPORT = "POST" "/v1/node/report" Node Report => Written, "Report of a node";
+        NODE_RECONCILE = "POST" "/v1/node/reconcile" Node HostState => Written, "The tasks, networks and volumes of a node after a restore of the cluster";
+        HOST_IMAGES = "GET" "/v1/host/images" Controller none => [ImageView], "The images of this host";
+        HOST_IMAGE = "GET" "/v1/host/image" ?ImageQuery Controller none => ImageView, "One image of this host, by name";
+        HOST_IMAGE_LOAD = "POST" "/v1/host/images/load" Controller (Binary) => [ImageView], "Load an archive on this host";
+        HOST_IMAGE_IMPORT = "POST" "/v1/host/images/import" ?ImportQuery Controller (Binary) => ImageView, "Make an image of a root file system on this host";
+        HOST_IMAGE_PULL = "POST" "/v1/host/images/pull" Controller PullRequest => (WithProgress<ImageView, PullLine>), "Pull an image on this host";
+        HOST_IMAGE_REMOVE = "DELETE" "/v1/host/images" ?ImageQuery Controller none => [ImageView], "Remove an image from this host";
+        HOST_IMAGE_PRUNE = "POST" "/v1/host/images/prune" Controller PruneImagesRequest => PrunedView, "Remove the unused images of this host";
+        HOST_IMAGE_HISTORY = "GET" "/v1/host/images/history" ?ImageQuery Controller none => [HistoryView], "The steps that made an image";
+        HOST_IMAGE_CHECK = "POST" "/v1/host/images/check" Controller CheckImagesRequest => CheckedView, "Check and repair the images of this host";
+        HOST_BUILD_CONTEXT = "POST" "/v1/host/build/context" Controller (Binary) => BuildContextView, "List the files of a build for this host";
+        HOST_BUILD_FILES = "POST" "/v1/host/build/files" Controller (Binary) => BuildFilesView, "Send files of a build to this host";
+        HOST_BUILD = "POST" "/v1/host/build" Controller BuildImageRequest => (JsonLines<BuildLine>), "Build an image on this host";
+        HOST_BUILD_AGENT = "POST" "/v1/host/build/agent" Controller AgentAnswer => none, "Answer a build on this host that asks an SSH agent of its client";
+        HOST_BUILD_CACHE = "GET" "/v1/host/build/cache" Controller none => [BuildCacheView], "The build cache of this host";
+        HOST_BUILD_PRUNE = "POST" "/v1/host/build/prune" Controller PruneBuildsRequest => PrunedView, "Reduce the build cache of this host";
+        HOST_LEAVE = "POST" "/v1/host/leave" Controller none => none, "End the membership of this host, which was removed";
+        HOST_CONFIRM_UPGRADE = "POST" "/v1/host/confirm-upgrade" Controller none => (Plain<bool>), "Remove the records that this host keeps of an earlier release";
+        HOST_VOLUMES = "GET" "/v1/host/volumes" ?HostVolumesQuery Controller none => [HostVolumeView], "The volumes of this host";
+        HOST_VOLUME_REMOVE = "DELETE" "/v1/host/volumes/{volume}" ?HostRemoveQuery Controller none => HostVolumeView, "Remove a volume from this host";
+        HOST_VOLUME_BACKUP = "GET" "/v1/host/volumes/{volume}/data" ?HostBackupQuery Controller none => (Binary), "The data of a volume of this host, as a tar archive";
+        HOST_VOLUME_RESTORE = "PUT" "/v1/host/volumes/{volume}/data" ?HostRestoreQuery Controller (Binary) => (Plain<Option<String>>), "Replace the data of a volume of this host by a tar archive";
+        HOST_VOLUME_SAVE = "POST" "/v1/host/volumes/{volume}/save" Controller SaveVolumeRequest => none, "Write a backup of a volume of this host to its place";
+        HOST_BACKUPS = "POST" "/v1/host/volumes/{volume}/backups" Controller BackupTargetRequest => [StoredBackupView], "The backups of a volume in a directory or bucket";
+        HOST_BACKUP = "POST" "/v1/host/backups/{backup}" Controller BackupTargetRequest => (Binary), "One backup of a directory or bucket";
+        HOST_BACKUP_CHECK = "POST" "/v1/host/backup-check" Controller BackupTargetRequest => none, "Whether this host could write backups to a directory or bucket";
+        HOST_BACKUP_VERIFY = "POST" "/v1/host/backup-verify" Controller (Binary) => VerifiedBackupView, "Read the archive of a volume to its end, and compare its digest";
+        HOST_VOLUME_PREVIEW = "POST" "/v1/host/volumes/{volume}/preview" Controller HostMountRequest => HostMountPreview, "Compare the files of a relative mount with its volume on this host";
+        HOST_VOLUME_DISCARD = "POST" "/v1/host/volumes/{volume}/discard" Controller none => none, "Remove an unused volume if it has only unchanged shipped files";
+        HOST_VOLUME_OFFER = "POST" "/v1/host/volumes/{volume}/offer" Controller OfferVolumeRequest => (Plain<Labels>), "Permit another host to get the data of a volume";
+        HOST_VOLUME_FETCH = "POST" "/v1/host/volumes/{volume}/fetch" Controller FetchVolumeRequest => none, "Get the data of a volume from another host";
+        HOST_VOLUME_TRANSFER = "GET" "/v1/host/volumes/{volume}/transfer" ?TransferQuery Member none => (Binary), "The data of a volume, for the host that it was offered to";
+        HOST_VOLUME_SET_ASIDE = "POST" "/v1/host/volumes/{volume}/set-aside" Controller SetAsideRequest => none, "Rename a volume that a promotion has superseded";
+        HOST_STANDBY_OFFER = "POST" "/v1/host/standbys/{copy}/offer" Controller OfferRoundRequest => RoundOffer, "Permit another host to get the changes of volumes";
+        HOST_STANDBY_RECEIVE = "POST" "/v1/host/standbys/{copy}/receive" Controller ReceiveRoundRequest => none, "Update a copy with the changes of another host";
+        HOST_STANDBY_CHANGES = "POST" "/v1/host/standbys/{copy}/changes" ?ChangesQuery Member (Binary) => (Binary), "The changes of volumes, for the host that they were offered to";
+        HOST_STANDBY_PROMOTE = "POST" "/v1/host/standbys/{copy}/promote" Controller HostPromoteRequest => none, "Make a standby copy volumes of this host";
+        HOST_STANDBY_RELEASE = "POST" "/v1/host/standbys/{copy}/release" Controller ReleaseStandbyRequest => none, "Remove a standby copy, or keep it as volumes with other names";
+        HOST_BLOB = "GET" "/v1/host/blobs/{digest}" ?BlobQuery Member none => (Binary), "A part of an image, for a host that runs it too";
+        HOST_NETWORKS = "GET" "/v1/host/networks" Controller none => HostNetworksView, "Applied generations of the overlay networks";
+        HOST_EXAMINE = "POST" "/v1/host/examine" Controller ExamineRequest => HostExamination, "Examine this host and the ways to others";
+        OPENAPI = "GET" "/v1/openapi.json" Anyone none => (Opaque), "This document";
+        METRICS = "GET" "/metrics" Operator none => (Metrics), "Prometheus metrics";
+    }
+    OF_TASKS {
+        TASKS = "GET" "/v1/tasks" ?TaskQuery Operator none => [TaskView], "All tasks, or those of a stack, a service or a node";
+        TASK = "GET" "/v1/tasks/{task}" Operator none => TaskView, "One task";
+        TASK_LOGS = "GET" "/v1/tasks/{task}/logs" ?LogQuery Operator none => (JsonLines<LogLine>), "A task's output, as lines of JSON";
+        TASK_EXEC = "POST" "/v1/tasks/{task}/exec" Operator (Frames<ExecRequest>) => (Frames<Ended>), "Run a command in a task: a stream of frames in both directions";
+        TASK_ATTACH = "POST" "/v1/tasks/{task}/attach" Operator (Frames<AttachRequest>) => (Frames<Ended>), "The streams of a task's own process: frames in both directions";
+        TASK_FORWARD = "POST" "/v1/tasks/{task}/forward" Operator (Frames<ForwardRequest>) => (Frames<Ended>), "A connection to a port of a task: frames in both directions";
+        TASK_PATH = "GET" "/v1/tasks/{task}/path" ?PathQuery Operator none => PathView, "What is at a path of a task";
+        TASK_FILES = "GET" "/v1/tasks/{task}/files" ?PathQuery Operator none => (Binary), "Files of a task, as a tar archive";
+        TASK_PUT_FILES = "PUT" "/v1/tasks/{task}/files" ?PutFilesQuery Operator (Binary) => none, "Put a tar archive into a directory of a task";
+        RUN = "POST" "/v1/stacks/{stack}/run" Operator (Frames<RunRequest>) => (Frames<Ended>), "Run a command in a container of its own that is like a service's: frames in both directions";
+        USAGE = "GET" "/v1/usage" Operator none => [NodeUsage], "What the tasks of all nodes use, with the last hour";
+        HOST_TASK_LOGS = "GET" "/v1/host/tasks/{task}/logs" ?LogQuery Controller none => (JsonLines<LogLine>), "The output of a task on this host";
+        HOST_TASK_EXEC = "POST" "/v1/host/tasks/{task}/exec" Controller (Frames<ExecRequest>) => (Frames<Ended>), "Run a command in a task on this host";
+        HOST_TASK_FORWARD = "POST" "/v1/host/tasks/{task}/forward" Controller (Frames<ForwardRequest>) => (Frames<Ended>), "A connection to a port of a task on this host";
+        HOST_TASK_PATH = "GET" "/v1/host/tasks/{task}/path" ?PathQuery Controller none => PathView, "What is at a path of a task on this host";
+        HOST_TASK_FILES = "GET" "/v1/host/tasks/{task}/files" ?PathQuery Controller none => (Binary), "Files of a task on this host, as a tar archive";
+        HOST_TASK_PUT_FILES = "PUT" "/v1/host/tasks/{task}/files" ?PutFilesQuery Controller (Binary) => none, "Put a tar archive into a directory of a task on this host";
+        HOST_RUN = "POST" "/v1/host/run" Controller (Frames<HostRunRequest>) => (Frames<Ended>), "Run a command in a container of its own on this host";
+        HOST_USAGE = "GET" "/v1/host/usage" Controller none => HostUsage, "What the tasks of this host use, with the last hour";
+        HOST_TASK_ATTACH = "POST" "/v1/host/tasks/{task}/attach" Controller (Frames<AttachRequest>) => (Frames<Ended>), "The streams of the process of a task on this host";
+    }
+    OF_CHANGES {
+        SCALE = "POST" "/v1/scale" Operator ScaleRequest => Written, "Change numbers of replicas";
+        RESTART = "POST" "/v1/restart" Operator RestartRequest => Written, "Replace the tasks of services by ones that run the same";
+        STOP = "POST" "/v1/stop" Operator ServicesRequest => Written, "Stop services until they are started or deployed";
+        START = "POST" "/v1/start" Operator ServicesRequest => Written, "Start stopped services";
+        EDIT_STACK = "PATCH" "/v1/stacks/{stack}" Operator EditStackRequest => Written, "Make, change or remove one service";
+        STACK_HISTORY = "GET" "/v1/stacks/{stack}/history" Operator none => [VersionView], "The last versions of a stack";
+        ROLLBACK = "POST" "/v1/stacks/{stack}/rollback" Operator RollbackRequest => RollbackResponse, "Return to a former version of a stack or service";
+        EVENTS = "GET" "/v1/events" ?EventQuery Operator none => (JsonLines<EventView>), "What happens in the cluster, as lines of JSON";
+    }
+}

@@ -1,0 +1,241 @@
+//! Authorisation: which actor may call an operation, and which may propose a command.
+
+use std::fmt;
+
+use stack_api::ErrorCode;
+use stack_api::routes::{self, Caller, Route};
+use stack_model::{NodeId, NodeRole};
+use stack_planner::{Change, Command};
+
+use super::{Failure, session};
+use crate::identity::Peer;
+use crate::store::Store;
+
+/// The caller of an operation.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Actor {
+    /// A client of the REST API.
+    Peer(Peer),
+    /// A client of the Docker API on this host. The permissions of the socket are its authentication.
+    DockerSocket { read_only: bool },
+}
+
+impl fmt::Display for Actor {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Peer(peer) => peer.fmt(formatter),
+            Self::DockerSocket { read_only: false } => formatter.write_str("the Docker socket"),
+            Self::DockerSocket { read_only: true } => formatter.write_str("the read-only Docker socket"),
+        }
+    }
+}
+
+impl Actor {
+    /// The author in the history of a stack.
+    pub(super) fn name(&self) -> Option<&str> {
+        match self {
+            Self::Peer(Peer::Operator { name }) => Some(name),
+            Self::Peer(Peer::LocalSocket) => Some("local"),
+            Self::DockerSocket { .. } => Some("docker"),
+            Self::Peer(Peer::Node { .. } | Peer::Anonymous | Peer::Ended(_)) => None,
+        }
+    }
+
+    /// Also for an expired certificate.
+    pub(super) fn node(&self) -> Option<(NodeId, NodeRole)> {
+        match self {
+            Self::Peer(peer) => peer.node(),
+            Self::DockerSocket { .. } => None,
+        }
+    }
+
+    fn is(&self, caller: Caller) -> bool {
+        match caller {
+            Caller::Anyone => true,
+            Caller::Operator => {
+                matches!(self, Self::Peer(Peer::Operator { .. } | Peer::LocalSocket) | Self::DockerSocket { .. })
+            }
+            Caller::Local => *self == Self::Peer(Peer::LocalSocket),
+            Caller::Node | Caller::Member => matches!(self, Self::Peer(Peer::Node { .. })),
+            Caller::Renewing => self.node().is_some(),
+            Caller::Controller => matches!(self, Self::Peer(Peer::Node { role: NodeRole::Controller, .. })),
+        }
+    }
+}
+
+/// Checks an actor against the permitted caller of a route. A host without a controller has no `store`, and knows only what the
+/// certificate says.
+///
+/// # Errors
+/// The reason for the denial.
+pub async fn authorize(store: Option<&Store>, actor: &Actor, caller: Caller) -> Result<(), Failure> {
+    if let (Some(store), Some((id, role))) = (store, actor.node())
+        && let Err(denied) = check_membership(store, id, role, caller)
+    {
+        // This controller may lag behind the one that admitted the node.
+        store.read_barrier().await.map_err(|_| denied)?;
+        check_membership(store, id, role, caller)?;
+    }
+    if actor.is(caller) {
+        return Ok(());
+    }
+    let permitted = match caller {
+        Caller::Anyone => "anyone",
+        Caller::Operator => "operators",
+        Caller::Local => "the local socket",
+        Caller::Node | Caller::Renewing => "nodes, on their own behalf",
+        Caller::Member => "hosts of the cluster",
+        Caller::Controller => "controllers",
+    };
+    Err(match actor {
+        Actor::Peer(Peer::Anonymous) => Failure::new(
+            ErrorCode::Unauthenticated,
+            format!("this route is for {permitted}: a client certificate is required"),
+        )
+        .with_hint("`stack context` creates one for an operator"),
+        Actor::Peer(Peer::Ended(holder)) => {
+            let hint = match **holder {
+                Peer::Operator { .. } => "`stack context export` on a controller issues a new one",
+                _ => "its daemon renews it automatically",
+            };
+            Failure::new(ErrorCode::Unauthenticated, format!("the certificate of {holder} has expired")).with_hint(hint)
+        }
+        _ => Failure::new(ErrorCode::Forbidden, format!("this route is for {permitted}, not for {actor}")),
+    })
+}
+
+fn check_membership(store: &Store, id: NodeId, role: NodeRole, caller: Caller) -> Result<(), Failure> {
+    let state = store.state();
+    let is_controller_route = caller == Caller::Controller;
+    // A removed controller keeps access until it has left the Raft group: it may be the leader that must commit its own removal.
+    if is_controller_route && store.membership().members.values().any(|member| member.node == id) {
+        return Ok(());
+    }
+    // A controller that has just joined has no state yet, and relies on certificates.
+    if state.identity.is_some() && caller != Caller::Anyone && !state.nodes.contains_key(&id) {
+        return Err(Failure::new(ErrorCode::Forbidden, format!("node {id} is not a member of this cluster")));
+    }
+    if is_controller_route && session::is_left_behind(&state, id) {
+        return Err(session::left_behind());
+    }
+    // A demoted host may still have its previous certificate. Without a leader this state may predate a promotion, and only Raft can
+    // deliver the newer one.
+    let is_demoted =
+        role == NodeRole::Controller && state.nodes.get(&id).is_some_and(|node| node.role == NodeRole::Worker);
+    if is_controller_route && is_demoted && store.is_in_touch() {
+        return Err(Failure::new(ErrorCode::Forbidden, format!("node {id} is no longer a controller")));
+    }
+    Ok(())
+}
+
+/// The read-only Docker socket is mounted into proxies and dashboards, so it gets a list of operations that reveal no credential.
+pub(super) fn authorize_read_only(actor: &Actor, route: Route) -> Result<(), Failure> {
+    let is_listed = [routes::CLUSTER, routes::TASK_LOGS]
+        .iter()
+        .any(|listed| (listed.method, listed.path) == (route.method, route.path));
+    if *actor != (Actor::DockerSocket { read_only: true }) || is_listed {
+        return Ok(());
+    }
+    Err(Failure::new(ErrorCode::Forbidden, format!("{actor} may not call {} {}", route.method, route.path)))
+}
+
+/// Pure. The second check of a write, which sees the objects that it changes.
+pub(super) fn authorize_command(actor: &Actor, command: &Command) -> Result<(), Failure> {
+    let is_operator = actor.is(Caller::Operator) && *actor != Actor::DockerSocket { read_only: true };
+    let is_node = |id: &NodeId| actor.is(Caller::Node) && actor.node().is_some_and(|(node, _)| node == *id);
+    let is_permitted = match command {
+        Command::RotateToken { .. }
+        | Command::PutStack { .. }
+        | Command::EditStack { .. }
+        | Command::RemoveStack { .. }
+        | Command::Scale { .. }
+        | Command::Restart { .. }
+        | Command::SetStopped { .. }
+        | Command::UpdateNode { .. }
+        | Command::SetRole { .. }
+        | Command::PutNetwork { .. }
+        | Command::RemoveNetwork { .. }
+        | Command::ForgetVolume { .. }
+        | Command::ChangeVolume { .. }
+        | Command::PruneImages { .. }
+        | Command::LendImages { .. }
+        | Command::SetRegistryToken { .. }
+        | Command::SetTrust { .. }
+        | Command::CreateFile { .. }
+        | Command::LabelFile { .. }
+        | Command::RemoveFile { .. }
+        | Command::SetRegistryCredential { .. } => is_operator,
+        // `stack restart` of single tasks. All other changes are the leader's decisions.
+        Command::Commit { plan } => {
+            is_operator && plan.changes.iter().all(|change| matches!(change, Change::StopTask { .. }))
+        }
+        Command::DescribeNode { id: node, .. }
+        | Command::AcknowledgeNetworks { node, .. }
+        | Command::DeclareGuests { node, .. }
+        | Command::ReportCopies { node, .. } => is_node(node),
+        Command::Reconcile { host } => is_node(&host.assignment.node) && is_node(&host.report.node),
+        Command::RemoveNode { id, .. } => is_operator || is_node(id),
+        Command::PutManifest { new } => is_operator || is_node(&new.node),
+        // A node acts for the clients of its registry.
+        Command::RemoveManifest { .. } => is_operator || actor.is(Caller::Node),
+        // `cluster::join` has verified the join token.
+        Command::AddNode { .. } => matches!(actor, Actor::Peer(_)),
+        Command::Initialize { .. }
+        | Command::SetReadiness { .. }
+        | Command::Report { .. }
+        | Command::NoteClusterBackup { .. }
+        | Command::PlaceCopies { .. } => false,
+    };
+    if is_permitted {
+        return Ok(());
+    }
+    Err(Failure::new(ErrorCode::Forbidden, format!("{actor} may not propose `{}`", command.kind())))
+}
+
+#[cfg(test)]
+mod tests {
+    use stack_planner::Plan;
+
+    use super::*;
+
+    fn worker(bits: u128) -> Actor {
+        Actor::Peer(Peer::Node { id: NodeId::from_bits(bits), role: NodeRole::Worker })
+    }
+
+    #[test]
+    fn each_actor_proposes_only_its_own_commands() {
+        let (node, task) = (NodeId::from_bits(1), stack_model::TaskId::from_bits(1));
+        let commit = |change| Command::Commit { plan: Plan { changes: vec![change], wake_at: None } };
+        let actors = [
+            Actor::Peer(Peer::Operator { name: "ci".to_owned() }),
+            Actor::DockerSocket { read_only: false },
+            Actor::DockerSocket { read_only: true },
+            worker(1),
+            worker(2),
+            Actor::Peer(Peer::Ended(Box::new(Peer::Node { id: node, role: NodeRole::Worker }))),
+            Actor::Peer(Peer::Anonymous),
+        ];
+        for (command, permitted) in [
+            (Command::RemoveNetwork { name: "front".to_owned() }, &[0, 1][..]),
+            (Command::RemoveNode { id: node, force: true }, &[0, 1, 3]),
+            (Command::AcknowledgeNetworks { node, revision: 1 }, &[3]),
+            (commit(Change::StopTask { stop: task }), &[0, 1]),
+            (commit(Change::ForgetTask { task }), &[]),
+            (Command::SetReadiness { nodes: Default::default() }, &[]),
+        ] {
+            let found: Vec<usize> =
+                (0..actors.len()).filter(|at| authorize_command(&actors[*at], &command).is_ok()).collect();
+            assert_eq!(found, permitted, "{command:?}");
+        }
+    }
+
+    #[test]
+    fn the_read_only_docker_socket_gets_no_credentials() {
+        let actor = Actor::DockerSocket { read_only: true };
+        let permitted: Vec<_> = routes::all()
+            .filter(|route| authorize_read_only(&actor, **route).is_ok())
+            .map(|route| route.path)
+            .collect();
+        assert_eq!(permitted, ["/v1/cluster", "/v1/tasks/{task}/logs"]);
+    }
+}

@@ -1,0 +1,95 @@
+//! Pure. Rejects valid commands that are unsafe in the current state: they would lose data, or a host could not read their result.
+//! These checks are not part of `apply`, because controllers of different releases must agree on the result of each log entry.
+
+use stack_api::ErrorCode;
+use stack_model::node::{CHANGES_ROLES, REPORTS_VOLUMES, SWARM_OPTIONS};
+use stack_model::{Availability, NodeRole};
+use stack_planner::protocol::{self, MinProtocol};
+use stack_planner::{Command, State, reconciliation};
+
+use super::{Failure, shipping, volumes};
+
+pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
+    match command {
+        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => {
+            require_on_nodes(state, protocol::for_nodes(spec))?;
+            shipping::check(state, spec)?;
+            volumes::keep_per_replica_data(state, spec)
+        }
+        Command::UpdateNode { id, availability: Some(Availability::Drain), .. } => {
+            let mut tasks = state.newer_tasks().filter(|task| task.node == *id);
+            Ok(tasks.try_for_each(|task| reconciliation::check_replaceable(state, &task.service))?)
+        }
+        Command::AddNode { role: NodeRole::Controller, description, .. } => new_controller(state, description.protocol),
+        Command::SetRole { id, raft_id } => {
+            let Some(node) = state.nodes.get(id) else { return Ok(()) };
+            if node.description.protocol < CHANGES_ROLES {
+                let message = format!("{} runs an earlier release, which cannot change its role", node.name);
+                return Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on it first"));
+            }
+            raft_id.map_or(Ok(()), |_| new_controller(state, node.description.protocol))
+        }
+        Command::ChangeVolume { .. }
+        | Command::UpdateNode { .. }
+        | Command::AddNode { .. }
+        | Command::Initialize { .. }
+        | Command::RotateToken { .. }
+        | Command::RemoveStack { .. }
+        | Command::Scale { .. }
+        | Command::Restart { .. }
+        | Command::SetStopped { .. }
+        | Command::DescribeNode { .. }
+        | Command::SetReadiness { .. }
+        | Command::RemoveNode { .. }
+        | Command::Report { .. }
+        | Command::Reconcile { .. }
+        | Command::AcknowledgeNetworks { .. }
+        | Command::NoteClusterBackup { .. }
+        | Command::DeclareGuests { .. }
+        | Command::PutNetwork { .. }
+        | Command::RemoveNetwork { .. }
+        | Command::ForgetVolume { .. }
+        | Command::PutManifest { .. }
+        | Command::RemoveManifest { .. }
+        | Command::PruneImages { .. }
+        | Command::PlaceCopies { .. }
+        | Command::LendImages { .. }
+        | Command::ReportCopies { .. }
+        | Command::SetRegistryToken { .. }
+        | Command::SetTrust { .. }
+        | Command::CreateFile { .. }
+        | Command::LabelFile { .. }
+        | Command::RemoveFile { .. }
+        | Command::Commit { .. }
+        | Command::SetRegistryCredential { .. } => Ok(()),
+    }
+}
+
+/// For a feature that any node may have to run.
+pub(super) fn require_on_nodes(state: &State, required: MinProtocol) -> Result<(), Failure> {
+    let Some(node) = state.nodes.values().find(|node| node.description.protocol < required.version) else {
+        return Ok(());
+    };
+    let message = format!("{} runs an earlier release, which does not support {}", node.name, required.feature);
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on all hosts first"))
+}
+
+/// For an operation that involves the controllers without proposing a command of its own.
+pub(super) fn require_on_controllers(state: &State, required: MinProtocol) -> Result<(), Failure> {
+    Ok(crate::store::check_protocol(state, required)?)
+}
+
+/// A new controller must be able to read the state that exists already.
+pub(super) fn new_controller(state: &State, protocol: u32) -> Result<(), Failure> {
+    let has_inventories = state.reconciliation.is_some() || !state.inventories.is_empty();
+    let has_pools = state.identity.as_ref().is_some_and(|identity| identity.address_pools.is_some());
+    let has_platforms = state.services.values().any(|service| !service.spec.placement.platforms.is_empty());
+    let message = if protocol < REPORTS_VOLUMES && has_inventories {
+        "this host runs an earlier release than all controllers, and cannot read their log"
+    } else if protocol < SWARM_OPTIONS && (has_pools || has_platforms) {
+        "this host runs an earlier release, which cannot read the cluster's address pools or platforms"
+    } else {
+        return Ok(());
+    };
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` on it first"))
+}

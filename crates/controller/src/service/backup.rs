@@ -1,0 +1,34 @@
+//! Backups of the whole state.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use stack_api::recovery::{ClusterBackup, ConfirmedView};
+use stack_api::{ErrorCode, routes};
+
+use super::{Context, Failure, hosts};
+use crate::recovery::document;
+
+/// A host removes its records in this time.
+const CONFIRM: Duration = Duration::from_secs(30);
+
+pub async fn backup(context: &Context) -> Result<ClusterBackup, Failure> {
+    let state = context.read().await?;
+    tracing::info!(by = %context.actor, revision = state.revision, "a backup of the cluster's state is read");
+    document(&context.store).await.map_err(|error| Failure::new(ErrorCode::Unavailable, error.to_string()))
+}
+
+/// Asks all hosts to remove the records that they kept when their release was replaced.
+pub async fn confirm_upgrade(context: &Context) -> Result<Vec<ConfirmedView>, Failure> {
+    let state = context.read().await?;
+    let path = routes::HOST_CONFIRM_UPGRADE.path;
+    let asked = state.nodes.values().map(|node| async {
+        let answer = hosts::call::<bool>(context, node, (http::Method::POST, path), CONFIRM).await;
+        let (removed, problem) = match answer {
+            Ok(removed) => (Some(removed), None),
+            Err(failure) => (None, Some(failure.0.message)),
+        };
+        ConfirmedView { node: node.name.clone(), removed, problem }
+    });
+    Ok(join_all(asked).await)
+}

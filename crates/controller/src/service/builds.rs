@@ -1,0 +1,72 @@
+//! Builds of images, which are forwarded to a host, and what the cluster knows of earlier ones.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use http::HeaderMap;
+use stack_api::builds::{BuildContext, BuildImageRequest, BuildLine, KeptImageView, KeptImagesRequest};
+use stack_api::operation::JsonLines;
+use stack_api::routes::operations;
+use stack_model::node::KEEPS_IMAGES;
+use stack_model::{Digest, Milliseconds, NodeId, Reference, Timestamp};
+use stack_planner::{Command, State as Planned};
+
+use super::cluster_images::credentials;
+use super::images::kept_with_build;
+use super::nodes::find_node;
+use super::proxy::{self, Forwarded, Proxied};
+use super::sharing::is_available;
+use super::{Context, Failure};
+
+/// How long a host may get the images that it builds with.
+const LENT: Duration = Duration::from_secs(60 * 60);
+/// A host that gets an image says in this time that it has it.
+const REPORTED: Duration = Duration::from_secs(3);
+pub async fn kept(context: &Context, body: KeptImagesRequest) -> Result<Vec<KeptImageView>, Failure> {
+    context.store.read_barrier().await?;
+    let view = |state: &Planned, reference: &String| {
+        let (digest, build) = kept_with_build(state, reference)?;
+        let available = is_available(state, digest);
+        Some(KeptImageView { reference: reference.clone(), digest: digest.clone(), build: build.cloned(), available })
+    };
+    let views = |state: &Planned| body.references.iter().filter_map(|name| view(state, name)).collect::<Vec<_>>();
+    let mut states = context.store.watch();
+    let all = states.wait_for(|state| views(state).iter().all(|image| image.available));
+    // Otherwise some are on no host that is up.
+    let _ = tokio::time::timeout(REPORTED, all).await;
+    Ok(views(&context.store.state()))
+}
+
+/// Lets a host get the images of the cluster that it builds with.
+async fn lend(context: &Context, node: NodeId, build: &BuildImageRequest) -> Result<(), Failure> {
+    let state = context.store.state();
+    let digest = |source: &BuildContext| match source {
+        BuildContext::Image { reference } => reference.parse::<Reference>().ok()?.digest().cloned(),
+        BuildContext::Files { .. } => None,
+    };
+    let lacks =
+        |image: &Digest| state.images.manifests.get(image).is_some_and(|stored| !stored.holders.contains(&node));
+    let named: BTreeSet<Digest> = build.contexts.values().filter_map(digest).collect();
+    // The build may be for several platforms of an index.
+    let listed = named.iter().filter_map(|image| state.images.manifests.get(image));
+    let listed = listed.flat_map(|index| index.summary.manifests.iter().cloned());
+    let images: BTreeSet<Digest> = listed.chain(named.iter().cloned()).filter(lacks).collect();
+    if !images.is_empty() && state.controllers_know(KEEPS_IMAGES) {
+        let until = Timestamp(context.store.time().0.saturating_add(Milliseconds::from(LENT).0));
+        context.propose(Command::LendImages { node, images, until }).await?;
+    }
+    Ok(())
+}
+
+pub async fn build(
+    context: &Context,
+    node: String,
+    headers: HeaderMap,
+    mut body: BuildImageRequest,
+) -> Result<Proxied<JsonLines<BuildLine>>, Failure> {
+    let state = context.store.state();
+    let node = find_node(&state, &node)?;
+    lend(context, node.id, &body).await?;
+    body.credentials = credentials(&state);
+    proxy::forward(context, node, (operations::HOST_BUILD, &[]), Forwarded::json(headers, &body)?).await
+}

@@ -1,0 +1,147 @@
+//! Changes of running services.
+
+use std::collections::BTreeSet;
+
+use stack_api::ErrorCode;
+use stack_api::bodies::{RestartRequest, ScaleRequest, SetRegistryRequest};
+use stack_api::changes::{EditStackRequest, ServicesRequest};
+use stack_api::views::Written;
+use stack_model::{RegistryCredential, ServiceName, ServiceSpec, StackName, StackSpec, TaskId};
+use stack_planner::{Applied, Change, Command, Plan, Rejected, State};
+
+use super::stacks::same_name;
+use super::{Context, Deadline, Failure, cluster, images, plan_view, written};
+
+/// Creates, changes or removes one service. The other services of `spec` must be as they are stored.
+pub async fn edit(
+    context: &Context,
+    name: StackName,
+    deadline: Deadline,
+    body: EditStackRequest,
+) -> Result<Written, Failure> {
+    same_name(&name, &body.spec)?;
+    let state = context.read().await?;
+    let EditStackRequest { spec, expected_revision, service, force } = body;
+    let present = plan_view::revision(&state, &name);
+    if present != expected_revision {
+        return Err(Rejected::Conflict { stack: name, expected: expected_revision, present }.into());
+    }
+    let before =
+        state.stacks.get(&name).filter(|stack| !stack.removing).into_iter().flat_map(|stack| &stack.spec.services);
+    let is_other = |(name, _): &(&ServiceName, &ServiceSpec)| Some(*name) != service.as_ref();
+    if !before.filter(is_other).eq(spec.services.iter().filter(is_other)) {
+        let failure = Failure::new(ErrorCode::BadRequest, "`spec` changes other services than `service`");
+        return Err(failure.with_hint("deploy the whole stack with PUT"));
+    }
+    let edit = Edit { spec, service, force };
+    context.check(&state, &edit.clone().into_command(&state))?;
+    commit(context, &state, edit, deadline).await
+}
+
+/// A stack in which at most one service differs from the state.
+#[derive(Clone)]
+struct Edit {
+    spec: StackSpec,
+    service: Option<ServiceName>,
+    force: bool,
+}
+
+impl Edit {
+    fn into_command(self, state: &State) -> Command {
+        let expected_revision = plan_view::revision(state, &self.spec.name);
+        Command::EditStack { spec: Box::new(self.spec), expected_revision, service: self.service, force: self.force }
+    }
+}
+
+async fn commit(context: &Context, state: &State, mut edit: Edit, deadline: Deadline) -> Result<Written, Failure> {
+    let name = edit.spec.name.clone();
+    if let Some(service) = edit.service.as_ref().and_then(|service| edit.spec.services.get_mut(service)) {
+        images::pin_service(context, state, &name, service, deadline).await?;
+    }
+    tracing::info!(service = edit.service.as_ref().map(ServiceName::as_str), force = edit.force, "edit");
+    let applied = context.propose(edit.into_command(state)).await?;
+    // A new stamp alone does not change the stack.
+    let changed = applied.changed && applied.revision != plan_view::revision(state, &name);
+    Ok(Written { revision: applied.revision, changed })
+}
+
+/// What [`update_service`] changes.
+#[derive(Debug)]
+pub struct ServiceUpdate<'a> {
+    pub stack: &'a StackName,
+    /// `None`: only objects change that no service uses.
+    pub service: Option<&'a ServiceName>,
+    /// A registry and its login. It is stored only for a valid change, and before the image is resolved.
+    pub login: Option<(&'a str, RegistryCredential)>,
+    pub deadline: Deadline,
+}
+
+/// Read-modify-write of one service. `change` edits the stack and returns whether to replace the tasks even if they are unchanged.
+/// It runs again if a concurrent request changed the stack. Its own error is the inner one.
+pub async fn update_service<E>(
+    context: &Context,
+    mut update: ServiceUpdate<'_>,
+    change: impl Fn(&State, &mut StackSpec) -> Result<bool, E>,
+) -> Result<Result<Written, E>, Failure> {
+    loop {
+        let state = context.read().await?;
+        let stored = state.stacks.get(update.stack).filter(|stack| !stack.removing);
+        let mut spec = stored.map_or_else(|| StackSpec::empty(update.stack.clone()), |stack| (*stack.spec).clone());
+        let edit = match change(&state, &mut spec) {
+            Ok(force) => Edit { spec, service: update.service.cloned(), force },
+            Err(error) => return Ok(Err(error)),
+        };
+        context.check(&state, &edit.clone().into_command(&state))?;
+        if let Some((registry, credential)) = update.login.take() {
+            cluster::set_registry(context, registry.to_owned(), SetRegistryRequest { credential }).await?;
+            continue;
+        }
+        let outcome = commit(context, &state, edit, update.deadline).await;
+        let is_conflict = outcome.as_ref().is_err_and(|failure| failure.0.code == ErrorCode::Conflict);
+        let revision = |state: &State| plan_view::revision(state, update.stack);
+        if !is_conflict || update.deadline.has_passed() || revision(&*context.read().await?) == revision(&state) {
+            return outcome.map(Ok);
+        }
+    }
+}
+
+/// Names for the audit trail.
+fn listed<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
+    names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(",")
+}
+
+pub async fn scale(context: &Context, body: ScaleRequest) -> Result<Written, Failure> {
+    tracing::info!(services = listed(body.replicas.iter().map(|(key, count)| format!("{key}={count}"))), "scale");
+    let command = Command::Scale { replicas: body.replicas };
+    context.write(command).await
+}
+
+pub async fn restart(context: &Context, body: RestartRequest) -> Result<Written, Failure> {
+    let state = context.read().await?;
+    if let Some(task) = body.tasks.iter().find(|task| !state.tasks.contains_key(*task)) {
+        return Err(Failure::new(ErrorCode::NotFound, format!("there is no task {task}")));
+    }
+    tracing::info!(services = listed(&body.services), tasks = listed(&body.tasks), "restart");
+    let mut applied = Applied { revision: state.revision, changed: false, skipped: 0 };
+    if !body.services.is_empty() || body.tasks.is_empty() {
+        let command = Command::Restart { services: body.services, before: body.before };
+        applied = context.propose(command).await?;
+    }
+    if !body.tasks.is_empty() {
+        let stopped = context.propose(replace(body.tasks)).await?;
+        applied = Applied { changed: applied.changed || stopped.changed, ..stopped };
+    }
+    Ok(written(applied))
+}
+
+/// Ends single tasks. The leader then fills their slots.
+fn replace(tasks: BTreeSet<TaskId>) -> Command {
+    let changes = tasks.into_iter().map(|stop| Change::StopTask { stop }).collect();
+    Command::Commit { plan: Plan { changes, wake_at: None } }
+}
+
+pub async fn set_stopped(context: &Context, stopped: bool, body: ServicesRequest) -> Result<Written, Failure> {
+    context.store.read_barrier().await?;
+    tracing::info!(services = listed(&body.services), "{}", if stopped { "stop" } else { "start" });
+    context.write(Command::SetStopped { services: body.services, stopped }).await
+}

@@ -1,0 +1,76 @@
+//! What happens in the cluster, as lines of JSON.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::{Body, Bytes};
+use axum::http::header::CONTENT_TYPE;
+use axum::response::{IntoResponse, Response};
+use stack_api::changes::EventQuery;
+use stack_model::StackName;
+use stack_model::event::Event;
+use tokio::sync::watch;
+
+use super::stacks::stack_name;
+use super::{Context, Failure};
+use crate::control::events::Recent;
+
+/// While nothing happens, an empty line is sent this often.
+const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
+
+struct Reader {
+    recent: Arc<Recent>,
+    news: watch::Receiver<u64>,
+    position: u64,
+    stack: Option<StackName>,
+    query: EventQuery,
+}
+
+impl Reader {
+    fn is_wanted(&self, event: &Event) -> bool {
+        self.stack.as_ref().is_none_or(|stack| event.kind.stack() == Some(stack))
+            && self.query.since.is_none_or(|since| event.time.0 >= since)
+            && self.query.after.is_none_or(|after| event.revision > after)
+    }
+
+    /// The next lines. `None`: there are no more, or this reader is too slow.
+    async fn next(&mut self) -> Option<Bytes> {
+        loop {
+            self.news.mark_unchanged();
+            let (events, position) = self.recent.from(self.position, |event| self.is_wanted(event))?;
+            self.position = position;
+            if !events.is_empty() {
+                let mut lines = Vec::new();
+                for event in events {
+                    serde_json::to_writer(&mut lines, &event).ok()?;
+                    lines.push(b'\n');
+                }
+                return Some(lines.into());
+            }
+            if !self.query.follow {
+                return None;
+            }
+            match tokio::time::timeout(SIGN_OF_LIFE, self.news.changed()).await {
+                Ok(changed) => changed.ok()?,
+                Err(_) => return Some(Bytes::from_static(b"\n")),
+            }
+        }
+    }
+}
+
+pub async fn read(context: &Context, query: EventQuery) -> Result<Response, Failure> {
+    let stack = stack_name(query.stack.as_deref())?;
+    context.store.read_barrier().await?;
+    let (recent, revision) = (context.control.recent(), context.store.state().revision);
+    let mut news = recent.watch();
+    // The events of what was confirmed before are there. A controller that stops answers with what it has.
+    let _ = news.wait_for(|seen| *seen >= revision).await;
+    let position = recent.first();
+    let reader = Reader { recent, news, position, stack, query };
+    let lines = futures::stream::unfold(reader, async |mut reader| {
+        let lines = reader.next().await?;
+        Some((Ok::<_, Infallible>(lines), reader))
+    });
+    Ok(([(CONTENT_TYPE, stack_api::JSON_LINES)], Body::from_stream(lines)).into_response())
+}

@@ -1,0 +1,425 @@
+//! Resolves image names to digests for a deploy.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::BoxFuture;
+use futures::stream::FuturesUnordered;
+use futures::{StreamExt as _, TryStreamExt as _};
+use stack_api::bodies::ImageQuery;
+use stack_api::routes;
+use stack_api::views::{ImageSource, ImageView, ResolvedImage};
+use stack_model::signature::Signature;
+use stack_model::spec::{PullPolicy, ServiceSpec};
+use stack_model::{Digest, Node, Readiness, Reference, RegistryCredential, StackName, StackSpec, registry_of};
+use stack_planner::{State, images};
+
+use super::signed::{self, KeptContent};
+use super::{Context, Deadline, Failure};
+use crate::mesh::with_request_id;
+
+/// A host that does not say what images it has in this time is not waited for.
+const ASK_HOST: Duration = Duration::from_secs(3);
+
+/// Why an image's name leads nowhere.
+#[derive(Debug, thiserror::Error)]
+#[error("image `{reference}`: {reason}")]
+pub struct ResolveImageError {
+    /// As in the stack file.
+    pub reference: String,
+    /// What the registry said, or why it could not be asked. Without any credential.
+    pub reason: String,
+    /// The registry refused the credentials, or their helper failed.
+    pub login_failed: bool,
+}
+
+/// Asks registries what a name means now. Given by the daemon, which has an engine.
+pub trait ImageResolver: Send + Sync + 'static {
+    /// The digest of the manifest, or of the index of manifests, that the name stands for.
+    ///
+    /// # Errors
+    /// See [`ResolveImageError`].
+    fn resolve<'call>(
+        &'call self,
+        reference: &'call str,
+        credential: Option<&'call RegistryCredential>,
+    ) -> BoxFuture<'call, Result<Digest, ResolveImageError>>;
+
+    /// The signatures of an image at its registry, not verified. The error is the reason, for people.
+    fn signatures<'call>(
+        &'call self,
+        reference: &'call str,
+        _image: &'call Digest,
+        _credential: Option<&'call RegistryCredential>,
+    ) -> BoxFuture<'call, Result<Vec<Signature>, String>> {
+        Box::pin(async move { Err(format!("the signatures of {reference} cannot be read")) })
+    }
+
+    /// Reads a small document that the cluster keeps, wherever it is. The error is the reason, for people.
+    fn read_kept(&self, kept: KeptContent) -> BoxFuture<'_, Result<Vec<u8>, String>> {
+        Box::pin(async move { Err(format!("{} cannot be read", kept.content)) })
+    }
+}
+
+/// The digest that stands in a reference itself.
+fn digest_in(reference: &str) -> Option<Digest> {
+    reference.rsplit_once('@').and_then(|(_, digest)| digest.parse().ok())
+}
+
+/// The repository of the state that a reference means.
+pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
+    let name = reference.name();
+    let names = match images::own_path(state, &name) {
+        Some(path) => images::names_of_path(path),
+        None => {
+            let pushed = images::names_of_path(&images::path_of_registry(&name));
+            std::iter::once(name.clone()).chain(pushed.into_iter().filter(|name| !images::is_mirrored(name))).collect()
+        }
+    };
+    names.iter().find(|name| state.images.repositories.contains_key(*name)).or(names.first()).cloned().unwrap_or(name)
+}
+
+/// `HOST:5000/ghcr.io/team/app` names the cluster's own mirror. Hosts share their pulls anyway, so they use the upstream name, which
+/// needs no login at the mirror and follows its tag.
+fn bypass_mirror(state: &State, service: &mut ServiceSpec) {
+    for image in service.container.images_mut() {
+        if let Some(upstream) = images::own_path(state, &image.reference).and_then(images::with_registry) {
+            image.reference = upstream;
+        }
+    }
+}
+
+/// The warning for a loaded or pushed image whose name is that of another registry.
+fn hides_registry(state: &State, reference: &str) -> Option<String> {
+    let registry = registry_of(reference);
+    let is_built = kept_with_build(state, reference).is_some_and(|(_, build)| build.is_some());
+    let is_foreign = reference.starts_with(&format!("{registry}/")) && images::own_path(state, reference).is_none();
+    (is_foreign && !is_built).then(|| {
+        format!(
+            "it was loaded or pushed into the cluster, so {registry} is not asked. `stack image pull {reference}` returns to the registry, `pull_policy: never` confirms the copy"
+        )
+    })
+}
+
+/// The image that the cluster keeps by a name.
+fn kept(state: &State, reference: &str) -> Option<Digest> {
+    kept_with_build(state, reference).map(|(digest, _)| digest.clone())
+}
+
+/// The same, with the identity of the build that made it.
+pub(super) fn kept_with_build<'a>(state: &'a State, reference: &str) -> Option<(&'a Digest, Option<&'a Digest>)> {
+    let named: Reference = reference.parse().ok()?;
+    let name = stored_name(state, &named);
+    let (repository, tag) = (state.images.repositories.get(&name)?, named.tag().unwrap_or("latest"));
+    Some((repository.tags.get(tag)?, repository.builds.get(tag)))
+}
+
+/// The image of another registry that last came by a name through the cluster's own: for when that registry does not answer.
+fn mirrored(state: &State, reference: &str) -> Option<Digest> {
+    let named: Reference = reference.parse().ok()?;
+    let name = images::mirrored_name(&images::path_of_registry(&named.name()));
+    images::tagged(state, &name, named.tag().unwrap_or("latest")).cloned()
+}
+
+/// Who says what an image's name means.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Authority {
+    /// The hosts that have it by that name: this.
+    Hosts(Digest),
+    /// Its registry. Where that does not answer: this.
+    Registry { otherwise: Option<Otherwise> },
+    /// Nobody: the registry may not be asked, and no host has it.
+    Nobody,
+}
+
+/// What a name means while its registry does not answer.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Otherwise {
+    /// What the stack runs by that name.
+    Deployed(Digest),
+    /// What hosts have by that name.
+    Hosts(Digest),
+    /// What the cluster keeps by that name.
+    Kept(Digest),
+}
+
+/// `found` is what the hosts have by the name. An image that was loaded on hosts is what was loaded, and any other is what
+/// its registry says now, unless the policy says otherwise: `always` takes the registry's word alone, `never` that of
+/// the hosts alone. Where more than one answer is right, it is what the stack runs by that name, so that a deploy of
+/// what is deployed changes nothing.
+fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>) -> Authority {
+    let choose = |images: &mut dyn Iterator<Item = &ImageView>| {
+        let mut digests: Vec<&Digest> = images.map(|image| &image.digest).collect();
+        digests.sort();
+        let kept = deployed.filter(|deployed| digests.contains(deployed));
+        kept.or(digests.first().copied()).cloned()
+    };
+    let loaded = choose(&mut found.iter().filter(|image| image.origin != "registry"));
+    let any = choose(&mut found.iter());
+    match (policy, loaded) {
+        (PullPolicy::Always, _) => Authority::Registry { otherwise: None },
+        (PullPolicy::Missing | PullPolicy::Never, Some(loaded)) => Authority::Hosts(loaded),
+        (PullPolicy::Missing, None) => {
+            let deployed = deployed.cloned().map(Otherwise::Deployed);
+            Authority::Registry { otherwise: deployed.or(any.map(Otherwise::Hosts)) }
+        }
+        (PullPolicy::Never, None) => any.map_or(Authority::Nobody, Authority::Hosts),
+    }
+}
+
+/// What the services of a stack run by each name: where they differ, what the first of them does.
+fn deployed(state: &State, stack: &StackName) -> BTreeMap<String, Digest> {
+    let mut found = BTreeMap::new();
+    let services = state.stacks.get(stack).map(|stack| &stack.spec.services);
+    for service in services.into_iter().flat_map(|services| services.values()) {
+        for image in service.container.images() {
+            if let Some(digest) = &image.digest {
+                found.entry(image.reference.clone()).or_insert_with(|| digest.clone());
+            }
+        }
+    }
+    found
+}
+
+/// The number of names that are looked up at once.
+const AT_ONCE: usize = 8;
+
+/// Fills in the digests of all images of a stack, each as its pull policy says.
+pub(super) async fn pin(
+    context: &Context,
+    state: &State,
+    spec: &mut StackSpec,
+    deadline: Deadline,
+) -> Result<Vec<ResolvedImage>, Failure> {
+    let deployed = deployed(state, &spec.name);
+    spec.services.values_mut().for_each(|service| bypass_mirror(state, service));
+    // An image that is mounted is looked for as the service's own is.
+    let keys = |service: &ServiceSpec| -> Vec<(String, PullPolicy)> {
+        let policy = service.container.pull_policy;
+        service.container.images().map(|image| (image.reference.clone(), policy)).collect()
+    };
+    let wanted: BTreeSet<(String, PullPolicy)> = spec.services.values().flat_map(keys).collect();
+    let questions = wanted.into_iter().map(|(reference, policy)| {
+        let deployed = deployed.get(&reference);
+        async move {
+            let answer = resolve(context, state, (&reference, policy), deployed, deadline).await?;
+            Ok::<_, Failure>(((reference, policy), answer))
+        }
+    });
+    let resolved: BTreeMap<_, ResolvedImage> = futures::stream::iter(questions).buffered(AT_ONCE).try_collect().await?;
+    for service in spec.services.values_mut() {
+        let policy = service.container.pull_policy;
+        for image in service.container.images_mut() {
+            image.digest = resolved.get(&(image.reference.clone(), policy)).map(|answer| answer.digest.clone());
+        }
+    }
+    let mut images: Vec<ResolvedImage> = resolved.into_values().collect();
+    // Those of one reference are next to each other.
+    images.dedup();
+    signed::check(context, state, &images).await?;
+    Ok(images)
+}
+
+/// Fills in the digests that one service lacks. A tag that has moved since does not change a pinned image.
+pub(super) async fn pin_service(
+    context: &Context,
+    state: &State,
+    stack: &StackName,
+    service: &mut ServiceSpec,
+    deadline: Deadline,
+) -> Result<(), Failure> {
+    let (deployed, policy) = (deployed(state, stack), service.container.pull_policy);
+    let mut new = Vec::new();
+    bypass_mirror(state, service);
+    for image in service.container.images_mut().collect::<Vec<_>>() {
+        let (reference, deployed) = (image.reference.clone(), deployed.get(&image.reference));
+        let resolved = match &image.digest {
+            Some(digest) if Some(digest) == deployed => continue,
+            Some(digest) => {
+                ResolvedImage { reference, digest: digest.clone(), source: ImageSource::Reference, warning: None }
+            }
+            None => resolve(context, state, (&reference, policy), deployed, deadline).await?,
+        };
+        image.digest = Some(resolved.digest.clone());
+        new.push(resolved);
+    }
+    signed::check(context, state, &new).await
+}
+
+async fn resolve(
+    context: &Context,
+    state: &State,
+    (reference, policy): (&str, PullPolicy),
+    deployed: Option<&Digest>,
+    deadline: Deadline,
+) -> Result<ResolvedImage, Failure> {
+    let answer = |digest, source| ResolvedImage { reference: reference.to_owned(), digest, source, warning: None };
+    if let Some(digest) = digest_in(reference) {
+        return Ok(answer(digest, ImageSource::Reference));
+    }
+    // Every host gets it from those that keep it.
+    let everywhere = |digest| {
+        let all = state.nodes.values().filter(|node| node.readiness == Readiness::Ready).count();
+        let all = u32::try_from(all).unwrap_or(u32::MAX);
+        answer(digest, ImageSource::Loaded { nodes: all, asked: all })
+    };
+    let kept = kept(state, reference);
+    let is_kept = kept.is_some();
+    let warning = hides_registry(state, reference).filter(|_| policy == PullPolicy::Missing);
+    if let Some(digest) = kept.as_ref().filter(|_| policy != PullPolicy::Always) {
+        return Ok(ResolvedImage { warning, ..everywhere(digest.clone()) });
+    }
+    let (asked, found) = match policy {
+        PullPolicy::Always => (0, Vec::new()),
+        PullPolicy::Missing | PullPolicy::Never => ask_hosts(context, state, reference, deadline).await,
+    };
+    let on_hosts = |digest: Digest| {
+        let nodes = found.iter().filter(|image| image.digest == digest).count();
+        let nodes = u32::try_from(nodes).unwrap_or(u32::MAX);
+        answer(digest, ImageSource::Loaded { nodes, asked })
+    };
+    let otherwise = match authority(policy, &found, deployed) {
+        Authority::Hosts(digest) => return Ok(ResolvedImage { warning, ..on_hosts(digest) }),
+        // The cluster's own registry is one, too.
+        Authority::Registry { otherwise } => {
+            otherwise.or(kept.or_else(|| mirrored(state, reference)).map(Otherwise::Kept))
+        }
+        Authority::Nobody => {
+            return Err(ResolveImageError {
+                reference: reference.to_owned(),
+                reason: format!("none of {asked} hosts has it loaded, and its pull policy is `never`"),
+                login_failed: false,
+            }
+            .into());
+        }
+    };
+    let credential = state.registry_credential(reference);
+    match (in_time(reference, deadline, context.resolver.resolve(reference, credential)).await, otherwise) {
+        (Ok(digest), _) => Ok(answer(digest, ImageSource::Registry)),
+        // An outage ends by itself. An expired login does not, and each deploy would succeed with the old image.
+        (Err(error), _) if error.login_failed && !is_kept => Err(Failure::from(error).with_hint(format!(
+            "renew the login with `stack registry login {}`; `pull_policy: never` uses the image that the hosts have",
+            registry_of(reference)
+        ))),
+        (Err(error), Some(otherwise)) => {
+            tracing::warn!(reference, reason = %error, "the registry is unreachable: using the known digest of the image");
+            let known = match otherwise {
+                Otherwise::Deployed(digest) => answer(digest, ImageSource::Deployed),
+                Otherwise::Hosts(digest) => on_hosts(digest),
+                Otherwise::Kept(digest) => everywhere(digest),
+            };
+            let warning = (!is_kept).then(|| format!("the last known version is used: {}", error.reason));
+            Ok(ResolvedImage { warning, ..known })
+        }
+        (Err(error), None) => Err(error.into()),
+    }
+}
+
+/// What a registry answers, if it does before `deadline`.
+async fn in_time(
+    reference: &str,
+    deadline: Deadline,
+    answer: BoxFuture<'_, Result<Digest, ResolveImageError>>,
+) -> Result<Digest, ResolveImageError> {
+    let Some(at) = deadline.0 else { return answer.await };
+    tokio::time::timeout_at(at, answer).await.unwrap_or_else(|_| {
+        let registry = registry_of(reference);
+        let reason = format!("its registry, {registry}, did not answer in the time that the command has");
+        Err(ResolveImageError { reference: reference.to_owned(), reason, login_failed: false })
+    })
+}
+
+/// How many hosts were asked, and what those that have the image answered.
+async fn ask_hosts(context: &Context, state: &State, reference: &str, deadline: Deadline) -> (u32, Vec<ImageView>) {
+    let timeout = deadline.first_step(ASK_HOST);
+    let query = ImageQuery { reference: reference.to_owned() };
+    let ask = |node: &Node| {
+        let target = (node.id, node.address);
+        let path = format!("{}?reference={}", routes::HOST_IMAGE.path, routes::encode(&query.reference));
+        async move {
+            let headers = with_request_id(&context.request_id);
+            let send = context.store.mesh().send(target, http::Method::GET, &path, headers, "".into(), timeout);
+            let response = send.await.ok()?;
+            if !response.status().is_success() {
+                return None;
+            }
+            response.json::<ImageView>().await.ok()
+        }
+    };
+    let ready = state.nodes.values().filter(|node| node.readiness == Readiness::Ready);
+    let mut questions: FuturesUnordered<_> = ready.map(ask).collect();
+    let asked = u32::try_from(questions.len()).unwrap_or(u32::MAX);
+    let mut found = Vec::new();
+    while let Some(answer) = questions.next().await {
+        found.extend(answer);
+    }
+    found.sort_by(|one, other| one.digest.cmp(&other.digest));
+    (asked, found)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn on_a_host(digit: &str, origin: &str) -> ImageView {
+        let digest: Digest = format!("sha256:{}", digit.repeat(64)).parse().unwrap();
+        ImageView {
+            digest: digest.clone(),
+            id: digest,
+            references: vec!["app:1".to_owned()],
+            size_bytes: 1,
+            origin: origin.to_owned(),
+            created: None,
+        }
+    }
+
+    #[test]
+    fn the_pull_policy_says_who_is_asked() {
+        let (pulled, loaded) = (on_a_host("a", "registry"), on_a_host("b", "loaded"));
+        let hosts = |image: &ImageView| Authority::Hosts(image.digest.clone());
+        let both = [pulled.clone(), loaded.clone()];
+        let only_pulled = std::slice::from_ref(&pulled);
+
+        assert_eq!(authority(PullPolicy::Missing, &both, None), hosts(&loaded));
+        let otherwise = Some(Otherwise::Hosts(pulled.digest.clone()));
+        assert_eq!(authority(PullPolicy::Missing, only_pulled, None), Authority::Registry { otherwise });
+        assert_eq!(authority(PullPolicy::Missing, &[], None), Authority::Registry { otherwise: None });
+
+        for found in [&both[..], only_pulled, &[]] {
+            assert_eq!(authority(PullPolicy::Always, found, None), Authority::Registry { otherwise: None });
+        }
+
+        assert_eq!(authority(PullPolicy::Never, &both, None), hosts(&loaded));
+        assert_eq!(authority(PullPolicy::Never, only_pulled, None), hosts(&pulled));
+        assert_eq!(authority(PullPolicy::Never, &[], None), Authority::Nobody);
+    }
+
+    #[test]
+    fn what_is_deployed_stays_where_it_is_one_of_the_answers() {
+        let (one, other) = (on_a_host("a", "loaded"), on_a_host("b", "loaded"));
+        let both = [one.clone(), other.clone()];
+        for kept in [&one, &other] {
+            for policy in [PullPolicy::Missing, PullPolicy::Never] {
+                assert_eq!(authority(policy, &both, Some(&kept.digest)), Authority::Hosts(kept.digest.clone()));
+            }
+        }
+        // Everybody has a new one: it is wanted.
+        let old = on_a_host("c", "loaded").digest;
+        assert_eq!(
+            authority(PullPolicy::Missing, std::slice::from_ref(&other), Some(&old)),
+            Authority::Hosts(other.digest.clone())
+        );
+        // Hosts may have pulled another one since, for another stack.
+        let pulled = on_a_host("d", "registry");
+        let otherwise = Some(Otherwise::Deployed(old.clone()));
+        assert_eq!(authority(PullPolicy::Missing, &[pulled], Some(&old)), Authority::Registry { otherwise });
+    }
+
+    #[test]
+    fn a_digest_in_the_reference_is_taken() {
+        let digest = format!("sha256:{}", "a".repeat(64));
+        assert_eq!(digest_in(&format!("host:5000/app:1@{digest}")).unwrap().as_str(), digest);
+        assert_eq!(digest_in("host:5000/app:1"), None);
+        assert_eq!(digest_in("app@sha256:short"), None);
+    }
+}

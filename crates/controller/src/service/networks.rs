@@ -1,0 +1,161 @@
+//! Overlay networks: list, members, creation and removal.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use futures::future::join_all;
+use stack_api::bodies::PutNetworkRequest;
+use stack_api::views::{
+    Convergence, HostNetworksView, NetworkGuestView, NetworkHostView, NetworkServiceView, NetworkTaskView, NetworkView,
+    Written,
+};
+use stack_api::{ErrorCode, routes};
+use stack_model::{EndpointState, NetworkDocument, Node, Readiness};
+use stack_planner::{Command, Network, network_document};
+
+use super::{Context, Failure, hosts};
+
+/// A host that does not say in this time what it does is not waited for.
+const ASK_HOST: Duration = Duration::from_secs(3);
+
+pub async fn list(context: &Context) -> Result<Vec<NetworkView>, Failure> {
+    let state = context.read().await?;
+    Ok(state.networks.iter().map(|(name, network)| view(&state, name, network)).collect())
+}
+
+pub async fn inspect(context: &Context, name: String) -> Result<NetworkView, Failure> {
+    let state = context.read().await?;
+    let network = state
+        .networks
+        .get(&name)
+        .ok_or_else(|| Failure::new(ErrorCode::NotFound, format!("there is no network `{name}`")))?;
+    let mut view = view(&state, &name, network);
+    let nodes: BTreeMap<&str, &Node> = state.nodes.values().map(|node| (node.name.as_str(), node)).collect();
+    let asked = view.hosts.iter().map(|host| nodes.get(host.node.as_str()).copied());
+    let answers = join_all(asked.map(|node| ask_host(context, node))).await;
+    for (host, answer) in view.hosts.iter_mut().zip(answers) {
+        host.convergence = Some(convergence(&name, network.generation, answer));
+    }
+    Ok(view)
+}
+
+async fn ask_host(context: &Context, node: Option<&Node>) -> Result<HostNetworksView, String> {
+    let node = node.ok_or_else(|| "it is no longer a member".to_owned())?;
+    if node.readiness != Readiness::Ready {
+        return Err("it is down".to_owned());
+    }
+    let route = (http::Method::GET, routes::HOST_NETWORKS.path);
+    hosts::call(context, node, route, ASK_HOST).await.map_err(|failure| failure.0.message)
+}
+
+/// Pure. What a host's answer says of one network, which was decided as of this generation.
+fn convergence(name: &str, generation: u64, answer: Result<HostNetworksView, String>) -> Convergence {
+    match answer {
+        Err(reason) => Convergence::Unknown { reason },
+        Ok(answer) => match answer.generations.get(name) {
+            Some(done) if *done >= generation && answer.problem.is_none() => Convergence::InForce,
+            Some(_) | None => Convergence::Behind { problem: answer.problem },
+        },
+    }
+}
+
+pub async fn put(context: &Context, name: String, body: PutNetworkRequest) -> Result<Written, Failure> {
+    let command = Command::PutNetwork { name, spec: body.spec };
+    context.write(command).await
+}
+
+pub async fn remove(context: &Context, name: String) -> Result<Written, Failure> {
+    context.write(Command::RemoveNetwork { name }).await
+}
+
+pub(super) fn view(state: &stack_planner::State, name: &str, network: &Network) -> NetworkView {
+    let texts = |addresses: &[std::net::IpAddr]| addresses.iter().map(ToString::to_string).collect::<Vec<_>>();
+    let document = network_document(state, name);
+    let NetworkDocument { hosts, endpoints, services, guests, .. } = document.unwrap_or_else(|| NetworkDocument {
+        name: name.to_owned(),
+        id: network.id,
+        generation: network.generation,
+        hosts: Default::default(),
+        endpoints: Default::default(),
+        services: Default::default(),
+        guests: Default::default(),
+    });
+    let node_name =
+        |node: stack_model::NodeId| state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
+    NetworkView {
+        name: name.to_owned(),
+        id: network.id,
+        vni: network.vni,
+        stack: network.stack.clone(),
+        subnets: network.subnets.iter().map(ToString::to_string).collect(),
+        internal: network.spec.internal,
+        encrypted: network.spec.encrypted.unwrap_or(false),
+        attachable: network.spec.attachable,
+        mtu: network.spec.mtu,
+        labels: network.spec.labels.clone(),
+        free_addresses: network.free(),
+        hosts: hosts
+            .iter()
+            .map(|(node, host)| NetworkHostView {
+                node: node_name(*node),
+                underlay: host.underlay.to_string(),
+                addresses: texts(&host.addresses),
+                convergence: None,
+            })
+            .collect(),
+        services: services
+            .iter()
+            .map(|(key, service)| NetworkServiceView {
+                service: key.to_string(),
+                addresses: texts(&service.addresses),
+                names: service.names.iter().cloned().collect(),
+            })
+            .collect(),
+        guests: guests
+            .iter()
+            .map(|(container, guest)| NetworkGuestView {
+                container: container.clone(),
+                node: node_name(guest.node),
+                addresses: texts(&guest.addresses),
+                names: guest.names.clone(),
+            })
+            .collect(),
+        tasks: endpoints
+            .iter()
+            .map(|(task, endpoint)| NetworkTaskView {
+                task: *task,
+                service: endpoint.service.to_string(),
+                node: node_name(endpoint.node),
+                addresses: texts(&endpoint.addresses),
+                state: match endpoint.state {
+                    EndpointState::NotReady => "not ready",
+                    EndpointState::Serving => "serving",
+                    EndpointState::Draining => "draining",
+                }
+                .to_owned(),
+            })
+            .collect(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_is_behind_until_it_has_done_what_was_decided_last() {
+        let answer = |done: Option<u64>, problem: Option<&str>| HostNetworksView {
+            generations: done.map(|done| ("shop_default".to_owned(), done)).into_iter().collect(),
+            problem: problem.map(str::to_owned),
+        };
+        let of = |done, problem| convergence("shop_default", 7, Ok(answer(done, problem)));
+        assert_eq!(of(Some(7), None), Convergence::InForce);
+        assert_eq!(of(Some(8), None), Convergence::InForce);
+        assert_eq!(of(Some(6), None), Convergence::Behind { problem: None });
+        assert_eq!(of(None, None), Convergence::Behind { problem: None });
+        let problem = Some("no vxlan".to_owned());
+        assert_eq!(of(Some(7), Some("no vxlan")), Convergence::Behind { problem });
+        let unknown = Convergence::Unknown { reason: "it is down".to_owned() };
+        assert_eq!(convergence("shop_default", 7, Err("it is down".to_owned())), unknown);
+    }
+}

@@ -1,0 +1,160 @@
+//! Nodes, and requests that are forwarded to one of them.
+
+use std::time::Duration;
+
+use http::HeaderMap;
+use stack_api::bodies::{CheckImagesRequest, PullRequest, RemoveNodeQuery, UpdateNodeRequest};
+use stack_api::operation::{Json, WithProgress};
+use stack_api::routes::operations;
+use stack_api::session::LeavingRequest;
+use stack_api::views::{CheckedView, ImageView, NodeView, PullLine, RemovedNodeView};
+use stack_api::{ErrorCode, routes};
+use stack_model::node::LEAVES;
+use stack_model::{Node, NodeId, Readiness};
+use stack_planner::removal::Loss;
+use stack_planner::{Applied, Command};
+
+use super::cluster_images::credentials;
+use super::proxy::{self, Forwarded, Proxied};
+use super::session::only_the_leader;
+use super::{Context, Failure, views};
+use crate::mesh::with_request_id;
+use crate::store::membership::survives_removal;
+
+/// A removed host that does not answer in this time is left alone.
+const TOLD: Duration = Duration::from_secs(5);
+
+fn leader(context: &Context) -> Option<NodeId> {
+    context.store.leader().map(|leader| leader.node)
+}
+
+pub async fn list(context: &Context) -> Result<Vec<NodeView>, Failure> {
+    context.store.read_barrier().await?;
+    let (state, leader) = (context.store.state(), leader(context));
+    Ok(state.nodes.values().map(|node| views::node(&state, node, leader)).collect())
+}
+
+pub async fn inspect(context: &Context, text: String) -> Result<NodeView, Failure> {
+    let state = context.read().await?;
+    Ok(views::node(&state, find_node(&state, &text)?, leader(context)))
+}
+
+pub async fn update(context: &Context, text: String, body: UpdateNodeRequest) -> Result<NodeView, Failure> {
+    context.store.read_barrier().await?;
+    let id = find_node(&context.store.state(), &text)?.id;
+    let UpdateNodeRequest { availability, labels, expected_revision } = body;
+    let command = Command::UpdateNode { id, availability, labels, expected_revision };
+    context.propose(command).await?;
+    let state = context.store.state();
+    let node = find_node(&state, &id.to_string())?;
+    Ok(views::node(&state, node, leader(context)))
+}
+
+pub async fn remove(context: &Context, text: String, query: RemoveNodeQuery) -> Result<RemovedNodeView, Failure> {
+    let state = context.read().await?;
+    let node = find_node(&state, &text)?;
+    let removed = remove_node(context, node.id, query.force).await?;
+    if state.is_up(node.id) && node.description.protocol >= LEAVES {
+        let (path, target) = (routes::HOST_LEAVE.path, (node.id, node.address));
+        let told = context.store.mesh().post(target, path, with_request_id(&context.request_id), "".into(), TOLD).await;
+        if let Err(error) = told {
+            tracing::warn!(node = node.name, %error, "the removed host does not know that it was removed");
+        }
+    }
+    Ok(removed)
+}
+
+/// A host ends its membership itself.
+pub async fn leave(context: &Context, body: LeavingRequest) -> Result<RemovedNodeView, Failure> {
+    only_the_leader(context)?;
+    context.store.read_barrier().await?;
+    remove_node(context, body.node, body.force).await
+}
+
+async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<RemovedNodeView, Failure> {
+    let state = context.store.state();
+    let node = find_node(&state, &id.to_string())?;
+    keep_majority(context, &state, node)?;
+    let Loss { volumes: lost_volumes, images: lost_images, is_unknown } = stack_planner::removal::loss(&state, id);
+    if is_unknown && !force {
+        let message = format!(
+            "`{}` has not reported since the restore, and may have data that is newer than the backup",
+            node.name
+        );
+        return Err(
+            Failure::new(ErrorCode::Conflict, message).with_hint("start it, or give its data up with `--force`")
+        );
+    }
+    if !force {
+        keep_data(node, &lost_volumes, &lost_images)?;
+    }
+    let Applied { revision, changed, .. } = context.propose(Command::RemoveNode { id, force }).await?;
+    Ok(RemovedNodeView { revision, changed, lost_volumes, lost_images })
+}
+
+/// Refuses to give up the only copy of a volume or an image.
+fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), Failure> {
+    let lists = [("volumes", volumes), ("images", images)].into_iter().filter(|(_, names)| !names.is_empty());
+    let lists: Vec<String> = lists.map(|(kind, names)| format!("these {kind}: {}", names.join(", "))).collect();
+    if lists.is_empty() {
+        return Ok(());
+    }
+    let message = format!("`{}` has the only copy of {}", node.name, lists.join("; and of "));
+    let remedy = match node.readiness {
+        Readiness::Ready => format!("move them with `stack node drain {} --move-volumes --wait`", node.name),
+        Readiness::Down => "start the host, promote standby copies, or restore backups on other hosts".to_owned(),
+    };
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("{remedy}; `--force` gives them up")))
+}
+
+/// Refuses to give up a controller that the majority needs.
+pub(super) fn keep_majority(context: &Context, state: &stack_planner::State, node: &Node) -> Result<(), Failure> {
+    if let Some(controller) = state.controllers.get(&node.id) {
+        let (_, ready) = context.store.wanted_members();
+        if !survives_removal(&context.store.membership(), controller.raft_id, &ready) {
+            let message = format!(
+                "without `{}` fewer than a majority of the controllers would be up, and the cluster could not accept changes",
+                node.name
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message)
+                .with_hint("bring the other controllers up, or let another one join, first"));
+        }
+    }
+    Ok(())
+}
+
+/// Pulls with the cluster's login unless the request has one.
+pub async fn pull_image(
+    context: &Context,
+    node: String,
+    headers: HeaderMap,
+    mut body: PullRequest,
+) -> Result<Proxied<WithProgress<ImageView, PullLine>>, Failure> {
+    if body.credential.is_none() {
+        body.credential = context.store.state().registry_credential(&body.reference).cloned();
+    }
+    proxy::to_node(context, operations::HOST_IMAGE_PULL, &node, Forwarded::json(headers, &body)?).await
+}
+
+/// A repair pulls damaged images again, so it gets the cluster's logins.
+pub async fn check_images(
+    context: &Context,
+    node: String,
+    headers: HeaderMap,
+    mut body: CheckImagesRequest,
+) -> Result<Proxied<Json<CheckedView>>, Failure> {
+    if body.repair {
+        body.credentials = credentials(&context.store.state());
+    }
+    proxy::to_node(context, operations::HOST_IMAGE_CHECK, &node, Forwarded::json(headers, &body)?).await
+}
+
+pub(super) fn find_node<'state>(
+    state: &'state stack_planner::State,
+    name_or_id: &str,
+) -> Result<&'state Node, Failure> {
+    views::find_node(state, name_or_id).ok_or_else(|| {
+        Failure::new(ErrorCode::NotFound, format!("there is no node `{name_or_id}`"))
+            .with_hint("`stack node ls` lists the nodes")
+    })
+}

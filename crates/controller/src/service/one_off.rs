@@ -1,0 +1,139 @@
+//! Containers for one command, with all that a service has. The state does not know them: their host makes and removes them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use axum::response::Response;
+use rand::Rng as _;
+use stack_api::ErrorCode;
+use stack_api::routes::operations;
+use stack_api::tasks::{HostRunRequest, RunRequest};
+use stack_model::spec::{NetworkMode, ServiceMode};
+use stack_model::{
+    AssignedTask, Availability, DesiredState, Node, NodeId, Phase, Readiness, ServiceKey, Slot, StackName, TaskId,
+    registry_of,
+};
+use stack_planner::{Service, State as ClusterState, volumes};
+
+use super::hosts;
+use super::nodes::find_node;
+use super::task_streams::{IncomingFrames, converse, opens_tasks, words};
+use super::{Context, Failure};
+
+/// Where a container for one command is made.
+struct Place<'state> {
+    node: &'state Node,
+    slot: Slot,
+    /// The task that it shares its network namespace with.
+    joins: Option<TaskId>,
+}
+
+/// Pure. Chooses the host: the one with the service's data, else one with a task of the service, else any.
+fn place<'state>(
+    state: &'state ClusterState,
+    key: &ServiceKey,
+    service: &Service,
+    wanted: Option<&'state Node>,
+) -> Result<Place<'state>, Failure> {
+    let refuse = |message: String| Failure::new(ErrorCode::Conflict, message);
+    let is_up = |node: NodeId| state.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready);
+    let mut tasks: Vec<_> = state
+        .tasks_of(key)
+        .filter(|task| task.desired == DesiredState::Running && !task.held && is_up(task.node))
+        .filter(|task| wanted.is_none_or(|node| node.id == task.node))
+        .collect();
+    tasks.sort_by_key(|task| (task.status.phase != Phase::Running, task.slot));
+    let first = match (service.spec.mode, wanted) {
+        (ServiceMode::Global, Some(node)) => Slot::Node(node.id),
+        (ServiceMode::Global, None) => tasks.first().map_or(Slot::Replica(1), |task| task.slot),
+        _ => Slot::Replica(1),
+    };
+    let slot = tasks.first().map_or(first, |task| task.slot);
+    let mut node = wanted;
+    for (home, volume) in volumes::needed(state, key, service, slot) {
+        let found = find_node(state, &home.to_string())?;
+        if let Some(other) = node.filter(|node| node.id != home) {
+            let message = format!("the data of volume `{volume}` is on {}, and not on {}", found.name, other.name);
+            return Err(refuse(message).with_hint("without `--node` the command runs where the data is"));
+        }
+        if state.volumes.get(volume.as_ref()).is_some_and(|home| home.moving.is_some()) {
+            return Err(
+                refuse(format!("volume `{volume}` moves to another host")).with_hint("try again when it has moved")
+            );
+        }
+        node = Some(found);
+    }
+    let node = node.or_else(|| tasks.first().and_then(|task| state.nodes.get(&task.node)));
+    // Constraints are the planner's to understand.
+    let any = || {
+        let fits = |node: &&Node| is_up(node.id) && node.availability == Availability::Active;
+        let nodes = state.nodes.values().filter(|_| service.spec.placement.constraints.is_empty());
+        nodes.filter(fits).min_by_key(|node| &node.name)
+    };
+    let node = node.or_else(any).ok_or_else(|| {
+        refuse(format!("no task of {key} runs, so no host is given")).with_hint("name one: `--node NODE`")
+    })?;
+    if !is_up(node.id) {
+        return Err(refuse(format!("{} is down", node.name)));
+    }
+    opens_tasks(node)?;
+    let spec = &service.task_spec;
+    let is_closed = |name: &&String| state.networks.get(*name).is_none_or(|network| !network.spec.attachable);
+    let closed = spec.networks.keys().find(is_closed).filter(|_| spec.container.network_mode == NetworkMode::Networks);
+    let neighbour = tasks.iter().find(|task| task.node == node.id && task.status.phase == Phase::Running);
+    match (closed, neighbour) {
+        (None, _) => Ok(Place { node, slot, joins: None }),
+        (Some(_), Some(task)) => Ok(Place { node, slot, joins: Some(task.id) }),
+        (Some(network), None) => {
+            let message = format!(
+                "network `{network}` takes no further containers, and no task of {key} runs on {} to share its address",
+                node.name
+            );
+            Err(refuse(message).with_hint("set `attachable: true` for the network in the stack file, and deploy it"))
+        }
+    }
+}
+
+pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<RunRequest>) -> Result<Response, Failure> {
+    let (wanted, begun) = frames.begin().await?;
+    let state = context.read().await?;
+    let key = ServiceKey { stack, service: wanted.service.clone() };
+    let missing = || Failure::new(ErrorCode::NotFound, format!("there is no service {key}"));
+    let service = state.services.get(&key).ok_or_else(missing)?;
+    let named = wanted.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
+    let Place { node, slot, joins } = place(&state, &key, service, named)?;
+    let spec = Arc::clone(&service.task_spec);
+    let shipped = spec.container.relative_mounts.values().filter_map(|mount| Some(mount.shipped()?.image.clone()));
+    let images: std::collections::BTreeSet<_> = shipped.collect();
+    if !images.is_empty() && !state.tasks_of(&key).any(|task| task.node == node.id && task.spec == spec) {
+        // Hosts get only the images of their own tasks.
+        let until = context.store.time() + stack_model::Milliseconds::from_seconds(3600);
+        context.propose(stack_planner::Command::LendImages { node: node.id, images, until }).await?;
+    }
+    let id = TaskId::from_bits(rand::rng().random());
+    let (command, entrypoint) = (words(&wanted.command), wanted.entrypoint.as_deref().unwrap_or_default());
+    tracing::info!(service = %key, node = node.name, container = %id, command, entrypoint, "run");
+    let contents = spec.files.iter().filter_map(|file| state.contents.get_key_value(&file.content));
+    let contents = contents.map(|(id, content)| (id.clone(), content.clone())).collect();
+    let credentials: BTreeMap<_, _> = spec
+        .container
+        .images()
+        .filter_map(|image| {
+            let credential = state.registry_credential(&image.reference)?;
+            Some((registry_of(&image.reference).to_owned(), credential.clone()))
+        })
+        .collect();
+    let assigned = AssignedTask {
+        service: key,
+        slot,
+        spec,
+        desired: DesiredState::Running,
+        held: false,
+        claim: None,
+        addresses: BTreeMap::new(),
+        request: None,
+    };
+    let node_name = node.name.clone();
+    let wanted = HostRunRequest { run: wanted, id, node_name, assigned, contents, credentials, joins };
+    converse(context, node, (operations::HOST_RUN, &[]), begun.with(hosts::to_json(&wanted)?.into())).await
+}

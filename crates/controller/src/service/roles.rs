@@ -1,0 +1,55 @@
+//! Promotes and demotes nodes. The state changes first. The host learns of it by its next heartbeat, and asks for a certificate.
+
+use rand::Rng as _;
+use stack_api::ErrorCode;
+use stack_api::changes::SetRoleRequest;
+use stack_api::session::{RoleRequest, RoleResponse, Seat};
+use stack_api::views::Written;
+use stack_model::{NodeId, NodeRole};
+use stack_planner::Command;
+
+use super::nodes::find_node;
+use super::session::{is_left_behind, left_behind, only_the_leader};
+use super::{Context, Failure, cluster, nodes};
+use crate::identity::Subject;
+
+pub(super) fn seat(state: &stack_planner::State, node: NodeId) -> Seat {
+    Seat { raft_id: state.controllers.get(&node).map(|controller| controller.raft_id) }
+}
+
+pub async fn set(context: &Context, text: String, body: SetRoleRequest) -> Result<Written, Failure> {
+    let state = context.read().await?;
+    let node = find_node(&state, &text)?;
+    if is_left_behind(&state, node.id) {
+        return Err(left_behind());
+    }
+    let raft_id = match body.role {
+        NodeRole::Controller => Some(rand::rng().random_range(1..u64::MAX)),
+        NodeRole::Worker => {
+            nodes::keep_majority(context, &state, node)?;
+            None
+        }
+    };
+    tracing::info!(node = node.name, role = body.role.as_str(), "change of a role");
+    context.write(Command::SetRole { id: node.id, raft_id }).await
+}
+
+/// Certifies a host for the role that the state gives it.
+pub async fn certify(context: &Context, body: RoleRequest) -> Result<RoleResponse, Failure> {
+    only_the_leader(context)?;
+    let state = context.read().await?;
+    if is_left_behind(&state, body.node) {
+        return Err(left_behind());
+    }
+    let (role, seat) = (find_node(&state, &body.node.to_string())?.role, seat(&state, body.node));
+    // The host drops its log after this answer. Until Raft has let it go, the others may need its vote.
+    let members = context.store.membership().members;
+    if members.iter().any(|(id, member)| member.node == body.node && Some(*id) != seat.raft_id) {
+        return Err(Failure::new(
+            ErrorCode::Conflict,
+            "the controller of this host is still a member of the Raft group",
+        ));
+    }
+    let issued = cluster::issue(context, &body.certificate_request, &Subject::Node { id: body.node, role })?;
+    Ok(RoleResponse { role, seat, certificate: issued.certificate })
+}

@@ -1,0 +1,196 @@
+//! Sessions of agents. Only the leader serves them; a follower answers with the leader's address.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use stack_api::session::{
+    AllNetworksQuery, AssignmentQuery, AssignmentResponse, GuestsRequest, GuestsResponse, HeartbeatRequest,
+    HeartbeatResponse, Life, NetworksNews, NetworksRequest, NetworksResponse, RegisterRequest, RegisterResponse,
+};
+use stack_api::views::{NetworkView, Written};
+use stack_api::{ErrorBody, ErrorCode};
+use stack_model::node::CHANGES_ROLES;
+use stack_model::{DesiredState, HostState, NodeId, NodeRole, Report};
+use stack_planner::inventory::is_reporting;
+use stack_planner::networks::networks_of;
+use stack_planner::{
+    Command, Said, State, acknowledged_announcement, are_as_declared, guest_answers, is_acknowledgement_awaited,
+    network_document,
+};
+
+use super::{Context, Failure, roles, views, written};
+
+/// A long poll without a change returns after this time.
+const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Whether a host was a controller before the others went on without it: after a recovery, or from a backup.
+pub(super) fn is_left_behind(state: &State, node: NodeId) -> bool {
+    let was_controller = state.nodes.get(&node).is_some_and(|node| node.role == NodeRole::Controller);
+    was_controller && !state.controllers.contains_key(&node)
+}
+
+pub(super) fn left_behind() -> Failure {
+    Failure::new(ErrorCode::Conflict, "the cluster was recovered without the controller of this host")
+        .with_hint("`stack cluster join` on this host makes it a member again; its containers, volumes and images stay")
+}
+
+/// Of hosts with one identity the first speaks for the node. Answers one that was refused lately.
+fn only_one_host(context: &Context, node: NodeId, life: Option<&Life>) -> Result<Option<SocketAddr>, Failure> {
+    if is_left_behind(&context.store.state(), node) {
+        return Err(left_behind());
+    }
+    let Some(life) = life else { return Ok(None) };
+    context.control.speaks(node, life).map_err(|twin| {
+        let hint = "switch this host off, or give it an identity of its own: docs/operations.md, \"Copied disks\"";
+        Failure::new(ErrorCode::Conflict, twin.to_string()).with_hint(hint)
+    })
+}
+
+pub(super) fn only_the_leader(context: &Context) -> Result<(), Failure> {
+    if context.store.is_leader() {
+        return Ok(());
+    }
+    match context.store.leader().filter(|leader| leader.node != context.store.node()) {
+        Some(leader) => {
+            let mut body = ErrorBody::new(ErrorCode::NotLeader, "this controller does not lead");
+            body.leader = Some(leader.address.to_string());
+            Err(Failure(body))
+        }
+        None => Err(Failure::new(ErrorCode::Unavailable, "the controllers have no leader now")),
+    }
+}
+
+/// Waits for a state that has changed for a node. `None`: the timeout has passed.
+///
+/// # Errors
+/// The node was removed, or this controller has lost the leadership.
+pub(super) async fn long_poll(
+    context: &Context,
+    node: NodeId,
+    has_changed: impl Fn(&State) -> bool,
+) -> Result<Option<Arc<State>>, Failure> {
+    let mut states = context.store.watch();
+    let changed = states.wait_for(|state| has_changed(state) || !state.nodes.contains_key(&node));
+    let state = tokio::select! {
+        changed = changed => changed.map(|state| Arc::clone(&state)).ok(),
+        () = tokio::time::sleep(LONG_POLL_TIMEOUT) => None,
+        _ended = context.store.leadership_change(true) => None,
+    };
+    match state {
+        None => only_the_leader(context).map(|()| None),
+        Some(state) if state.nodes.contains_key(&node) => Ok(Some(state)),
+        Some(_) => Err(Failure::new(ErrorCode::Forbidden, format!("node {node} was removed from the cluster"))),
+    }
+}
+
+pub async fn register(context: &Context, body: RegisterRequest) -> Result<RegisterResponse, Failure> {
+    only_the_leader(context)?;
+    only_one_host(context, body.node, body.life.as_ref())?;
+    let command = Command::DescribeNode { id: body.node, address: body.address, description: body.description };
+    context.propose(command).await?;
+    context.control.heard(body.node);
+    let interval = context.store.tuning().node_heartbeat;
+    Ok(RegisterResponse {
+        heartbeat_milliseconds: u64::try_from(interval.as_millis()).unwrap_or(u64::MAX),
+        controllers: views::controller_addresses(&context.store.state()),
+    })
+}
+
+pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<HeartbeatResponse, Failure> {
+    only_the_leader(context)?;
+    let twin = only_one_host(context, body.node, body.life.as_ref())?;
+    context.control.heard(body.node);
+    let state = context.store.state();
+    let has_roles = state.nodes.get(&body.node).is_some_and(|node| node.description.protocol >= CHANGES_ROLES);
+    Ok(HeartbeatResponse {
+        seat: has_roles.then(|| roles::seat(&state, body.node)),
+        controllers: views::controller_addresses(&state),
+        keys_in_force: acknowledged_announcement(&state, body.node),
+        twin,
+    })
+}
+
+pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<AssignmentResponse, Failure> {
+    only_the_leader(context)?;
+    // A leader that was just deposed does not know it yet; the barrier does.
+    context.store.read_barrier().await?;
+    context.control.heard(query.node);
+    let has_changed = |state: &State| {
+        let generation = state.generations.get(&query.node).copied().unwrap_or(0);
+        if state.is_pending(query.node) { is_reporting(state, query.node) } else { generation > query.after }
+    };
+    let Some(state) = long_poll(context, query.node, has_changed).await? else {
+        return Ok(AssignmentResponse { assignment: None, reconcile: false });
+    };
+    let reconcile = state.is_pending(query.node);
+    let assignment = (!reconcile).then(|| stack_planner::assignment(&state, query.node));
+    Ok(AssignmentResponse { assignment, reconcile })
+}
+
+pub async fn reconcile(context: &Context, mut host: HostState) -> Result<Written, Failure> {
+    only_the_leader(context)?;
+    let node = host.assignment.node;
+    if host.report.node != node {
+        return Err(Failure::new(ErrorCode::Forbidden, "the report is of another node"));
+    }
+    context.control.heard(node);
+    // Ended tasks are most of an assignment, and would fill the entry.
+    host.assignment.tasks.retain(|_, assigned| assigned.desired == DesiredState::Running);
+    context.write(Command::Reconcile { host: Box::new(host) }).await
+}
+
+/// The generations of the documents of a node's networks.
+fn network_generations(state: &State, node: NodeId) -> BTreeMap<String, u64> {
+    networks_of(state, node).map(|(name, network)| (name.clone(), network.generation)).collect()
+}
+
+pub async fn networks(context: &Context, body: NetworksRequest) -> Result<NetworksResponse, Failure> {
+    only_the_leader(context)?;
+    context.store.read_barrier().await?;
+    context.control.heard(body.node);
+    if is_acknowledgement_awaited(&context.store.state(), body.node, body.applied) {
+        let command = Command::AcknowledgeNetworks { node: body.node, revision: body.applied };
+        context.propose(command).await?;
+    }
+    let has_changed = |state: &State| {
+        let present = networks_of(state, body.node).map(|(name, network)| (name, &network.generation));
+        !present.eq(&body.known) && !state.is_pending(body.node)
+    };
+    let Some(state) = long_poll(context, body.node, has_changed).await? else {
+        return Ok(NetworksResponse { news: None });
+    };
+    let networks = network_generations(&state, body.node);
+    let documents = networks
+        .iter()
+        .filter(|(name, generation)| body.known.get(*name) != Some(*generation))
+        .filter_map(|(name, _)| network_document(&state, name))
+        .collect();
+    Ok(NetworksResponse { news: Some(NetworksNews { revision: state.revision, networks, documents }) })
+}
+
+pub async fn guests(context: &Context, body: GuestsRequest) -> Result<GuestsResponse, Failure> {
+    only_the_leader(context)?;
+    context.store.read_barrier().await?;
+    context.control.heard(body.node);
+    if !are_as_declared(&context.store.state(), body.node, &body.guests) {
+        let said = Said { life: body.life, sequence: body.sequence };
+        let command = Command::DeclareGuests { node: body.node, said, guests: body.guests.clone() };
+        context.propose(command).await?;
+    }
+    Ok(GuestsResponse { guests: guest_answers(&context.store.state(), body.node, &body.guests) })
+}
+
+pub async fn all_networks(context: &Context, _: AllNetworksQuery) -> Result<Vec<NetworkView>, Failure> {
+    only_the_leader(context)?;
+    let state = context.read().await?;
+    Ok(state.networks.iter().map(|(name, network)| super::networks::view(&state, name, network)).collect())
+}
+
+pub async fn report(context: &Context, mut report: Report) -> Result<Written, Failure> {
+    only_the_leader(context)?;
+    report.inventory.take_if(|_| !is_reporting(&context.store.state(), report.node));
+    context.control.heard(report.node);
+    Ok(written(context.control.report(report).await?))
+}

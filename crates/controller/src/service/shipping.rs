@@ -1,0 +1,187 @@
+//! Relative mounts: their preview, and the checks that keep a deploy from detaching their data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use stack_api::shipping::{HostMountPreview, HostMountRequest, MountHost, MountPreview, MountRequest, TaskPath};
+use stack_api::{ErrorCode, routes};
+use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
+use stack_model::spec::MountSource;
+use stack_model::{ContainerSpec, NodeId, Phase, Readiness, ServiceKey, StackName, StackSpec};
+use stack_planner::{State as ClusterState, protocol, volumes};
+
+use super::sharing::is_available;
+use super::{Context, Failure, admission, hosts};
+
+/// A host may have to read all shipped files.
+pub(super) const HOST_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Pure. Files of the stack that need no upload.
+fn stored(state: &ClusterState, name: &StackName, request: &MountRequest) -> Option<ShippedFiles> {
+    let stack = state.stacks.get(name).filter(|stack| !stack.removing)?;
+    let mut mounts = stack.spec.relative_mounts().filter(|(key, _)| **key == request.volume);
+    let is_current = |files: &&ShippedFiles| request.digest.as_ref().is_none_or(|digest| files.listing == *digest);
+    // After the loss of their hosts the client uploads them again.
+    let is_kept = |files: &&ShippedFiles| {
+        request.digest.is_none()
+            || state.images.manifests.contains_key(&files.image) && is_available(state, &files.image)
+    };
+    mounts.find_map(|(_, mount)| mount.shipped().filter(is_current).filter(is_kept)).cloned()
+}
+
+fn has_tmpfs(container: &ContainerSpec, target: &str) -> bool {
+    container.mounts.iter().any(|mount| mount.target == target && matches!(mount.source, MountSource::Tmpfs { .. }))
+}
+
+pub async fn preview(context: &Context, name: StackName, request: MountRequest) -> Result<MountPreview, Failure> {
+    let state = context.read().await?;
+    admission::require_on_nodes(&state, protocol::RELATIVE_MOUNTS)?;
+    let volume = format!("{name}_{}", request.volume);
+    let homes = state.volumes.get(&volume).map(volumes::VolumeHome::nodes).unwrap_or_default();
+    let users = volumes::tasks(&state, &volume).map(|task| task.node);
+    let is_up = |node: &NodeId| state.nodes.get(node).is_some_and(|node| node.readiness == Readiness::Ready);
+    let with_volume: BTreeSet<NodeId> = homes.into_iter().chain(users.filter(is_up)).collect();
+    // A host that was lost before it reported a first write has data that the state does not know.
+    let lost = state.tasks.values().filter(|task| task.service.stack == name && task.status.phase == Phase::Lost);
+    let lost = lost.filter(|task| task.spec.container.relative_mounts.contains_key(&request.volume));
+    let asked = with_volume.iter().copied().filter(|_| request.listing.is_some());
+    let asked = asked.chain(lost.map(|task| task.node).filter(is_up));
+    let mut hosts: BTreeMap<NodeId, Vec<TaskPath>> = asked.map(|node| (node, Vec::new())).collect();
+    for (service, path) in &request.targets {
+        let key = ServiceKey { stack: name.clone(), service: service.clone() };
+        for task in state.tasks_of(&key).filter(|task| task.is_active() && has_tmpfs(&task.spec.container, path)) {
+            hosts.entry(task.node).or_default().push(TaskPath { task: task.id, path: path.clone() });
+        }
+    }
+    let path = routes::fill(routes::HOST_VOLUME_PREVIEW.path, &[&volume]);
+    let hosts = hosts.into_iter().filter_map(|(node, tmpfs)| Some((state.nodes.get(&node)?, tmpfs)));
+    let questions = hosts.map(|(node, tmpfs)| {
+        let is_home = with_volume.contains(&node.id);
+        let listing = request.listing.as_ref().filter(|_| is_home).cloned();
+        let body = HostMountRequest { listing, is_for_data: request.is_for_data, tmpfs };
+        let route = (http::Method::POST, path.as_str());
+        async move {
+            let response = match node.readiness {
+                Readiness::Ready => hosts::call_with(context, node, route, Some(&body), HOST_TIMEOUT).await,
+                Readiness::Down => Err(Failure::new(ErrorCode::Unavailable, "it is down")),
+            };
+            let problem = response.as_ref().err().map(|failure| failure.0.message.clone());
+            let preview =
+                response.unwrap_or(HostMountPreview { tmpfs_with_data: body.tmpfs, ..HostMountPreview::default() });
+            MountHost { node: node.name.clone(), has_stranded_data: preview.is_written && !is_home, preview, problem }
+        }
+    });
+    Ok(MountPreview { stored: stored(&state, &name, &request), hosts: join_all(questions).await })
+}
+
+fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a String> {
+    match &container.mounts.iter().find(|mount| mount.target == target)?.source {
+        MountSource::Volume { name, .. } => name.as_ref(),
+        MountSource::Bind { .. } | MountSource::Image { .. } | MountSource::Tmpfs { .. } => None,
+    }
+}
+
+/// Pure. Refuses a deploy that would detach the data of an unchanged relative mount. Returns warnings about data that an edit of the
+/// stack file detaches.
+pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String>, Failure> {
+    let refuse = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
+    if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
+        return refuse(format!("the files of `{}` were not uploaded", mount.source), "deploy with `stack deploy`");
+    }
+    let Some(old) = state.stacks.get(&spec.name).map(|stack| &stack.spec) else {
+        return Ok(unshared(state, None, spec));
+    };
+    let full_name = |spec: &StackSpec, key: &String| {
+        spec.name.full_name(spec.volumes.get(key).and_then(|volume| volume.name.as_ref()), key)
+    };
+    let keys: BTreeMap<&String, &String> = spec.relative_mounts().map(|(key, mount)| (&mount.source, key)).collect();
+    for (key, RelativeMount { source, .. }) in old.relative_mounts() {
+        let volume = full_name(old, key);
+        if let Some(new) = keys.get(source).filter(|new| **new != key && state.volumes.contains_key(&volume)) {
+            return refuse(
+                format!(
+                    "the data of `{source}` is in volume {volume}, and this file gives it {}",
+                    full_name(spec, new)
+                ),
+                &format!(
+                    "a volume, config or path with a similar name was added, removed or moved: undo that, or mount a volume with `name: {volume}` in place of `{source}`"
+                ),
+            );
+        }
+    }
+    let mut warnings = unshared(state, Some(old), spec);
+    for (name, service) in &spec.services {
+        let Some(before) = old.services.get(name).map(|service| &service.container) else { continue };
+        let after = &service.container;
+        for config in &before.configs {
+            let mount = volume_at(after, &config.target).and_then(|key| after.relative_mounts.get(key));
+            if let Some(RelativeMount { source, files: Shipment::Missing, .. }) = mount {
+                return refuse(
+                    format!(
+                        "`{source}` does not exist, so `{name}` would get an empty directory in place of the file {}",
+                        config.target
+                    ),
+                    "create the file, or remove the mount",
+                );
+            }
+        }
+        warnings.extend(covered(state, &ServiceKey { stack: spec.name.clone(), service: name.clone() }, after));
+        for target in before.mounts.iter().map(|mount| &mount.target) {
+            let Some(key) = volume_at(before, target) else { continue };
+            let (volume, new) = (full_name(old, key), volume_at(after, target));
+            let was_relative = before.relative_mounts.contains_key(key);
+            let is_relative = new.is_some_and(|new| after.relative_mounts.contains_key(new));
+            let mut mounted = after.mounts.iter().filter_map(|mount| volume_at(after, &mount.target));
+            let stays = mounted.any(|key| full_name(spec, key) == volume);
+            if stays || !(was_relative || is_relative) || !state.volumes.contains_key(&volume) {
+                continue;
+            }
+            let is_below =
+                |config: &stack_model::FileReference| std::path::Path::new(&config.target).starts_with(target);
+            if has_tmpfs(after, target) && after.configs.iter().any(is_below) {
+                return refuse(
+                    format!("`{name}` would get a tmpfs at {target} in place of its data in volume {volume}"),
+                    "an earlier release of `stack` made this version of the stack: deploy its files with the current one",
+                );
+            }
+            warnings.push(format!("`{name}` no longer sees its data at {target}. The data stays in volume {volume}"));
+        }
+    }
+    Ok(warnings)
+}
+
+/// Pure. Warnings about anonymous volumes of running tasks that another mount replaces.
+fn covered(state: &ClusterState, key: &ServiceKey, desired: &ContainerSpec) -> Vec<String> {
+    let active = state.tasks_of(key).filter(|task| task.is_active());
+    let paths: BTreeSet<&str> =
+        active.flat_map(|task| &task.status.anonymous_volumes).map(|path| path.trim_end_matches('/')).collect();
+    let others = desired.mounts.iter().filter(|mount| !matches!(mount.source, MountSource::Volume { name: None, .. }));
+    let warning = |path: &str| {
+        format!(
+            "`{}` no longer sees the data of its anonymous volume at {path}. Copy it with `stack cp` before this deploy, or after an immediate `stack rollback`",
+            key.service
+        )
+    };
+    others.map(|mount| mount.target.as_str()).filter(|path| paths.contains(path)).map(warning).collect()
+}
+
+/// Pure. Warnings about relative mounts with data whose services have, or had until now, several replicas.
+fn unshared(state: &ClusterState, old: Option<&StackSpec>, spec: &StackSpec) -> Vec<String> {
+    let is_spread = |service: &stack_model::ServiceSpec| {
+        service.mode.slots().is_some_and(|slots| slots > 1) && service.placement.constraints.is_empty()
+    };
+    let mut warnings = Vec::new();
+    for (name, service) in spec.services.iter().filter(|_| state.nodes.len() > 1) {
+        let was_spread = old.and_then(|old| old.services.get(name)).is_some_and(is_spread);
+        for (key, mount) in service.container.relative_mounts.iter().filter(|_| was_spread || is_spread(service)) {
+            if mount.is_for_data() || mount.writable && state.volumes.contains_key(&spec.name.full_name(None, key)) {
+                let source = &mount.source;
+                warnings.push(format!(
+                    "each host with a replica of `{name}` has its own data in {source} (`stack explain E0909`)"
+                ));
+            }
+        }
+    }
+    warnings
+}

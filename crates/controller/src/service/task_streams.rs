@@ -1,0 +1,309 @@
+//! Operators in tasks: commands, streams and files. Each use is logged with its operator, and passed on to the task's host.
+
+use std::marker::PhantomData;
+use std::time::Duration;
+
+use axum::body::{Body as RawBody, BodyDataStream};
+use axum::http::{HeaderMap, HeaderValue, header};
+use axum::response::Response;
+use bytes::{Bytes, BytesMut};
+use futures::{Stream, StreamExt as _, stream};
+use serde::de::DeserializeOwned;
+use stack_api::operation::{self, Binary, Json, Operation};
+use stack_api::routes::operations;
+use stack_api::tasks::{
+    AttachRequest, Ended, ExecRequest, FRAMES, ForwardRequest, Frame, Frames, PathQuery, PathView, PutFilesQuery,
+};
+use stack_api::{ErrorBody, ErrorCode};
+use stack_model::node::OPENS_TASKS;
+use stack_model::{Node, Task, TaskId};
+
+use super::nodes::find_node;
+use super::proxy::{self, Forwarded, Proxied};
+use super::{Context, Failure};
+
+/// A client that does not say what it wants in this time is let go.
+const BEGIN: Duration = Duration::from_secs(20);
+/// The time for a majority of the controllers to confirm where a task is. After it the last known state counts: operators
+/// reach tasks also without a majority.
+const MAJORITY: Duration = Duration::from_secs(2);
+/// No more characters of a command are logged.
+const LONGEST_COMMAND: usize = 4096;
+
+/// Refuses a host of an earlier release.
+pub(super) fn opens_tasks(node: &Node) -> Result<(), Failure> {
+    if node.description.protocol >= OPENS_TASKS {
+        return Ok(());
+    }
+    let message = format!("{} has an earlier release, which lets nobody into its tasks", node.name);
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` there first"))
+}
+
+/// A task and its host.
+struct Place {
+    task: Task,
+    node: Node,
+}
+
+impl Place {
+    async fn find(context: &Context, id: TaskId) -> Result<Self, Failure> {
+        let confirmed = tokio::time::timeout(MAJORITY, context.store.read_barrier()).await;
+        if !matches!(confirmed, Ok(Ok(()))) {
+            tracing::info!("no majority confirms where the task is: the last known state counts");
+        }
+        let state = context.store.state();
+        let task =
+            state.tasks.get(&id).ok_or_else(|| Failure::new(ErrorCode::NotFound, format!("there is no task {id}")))?;
+        let node = find_node(&state, &task.node.to_string())?;
+        opens_tasks(node)?;
+        Ok(Self { task: task.clone(), node: node.clone() })
+    }
+
+    async fn forward<Q, B, R>(
+        &self,
+        context: &Context,
+        operation: Operation<Q, B, R>,
+        request: Forwarded,
+    ) -> Result<Proxied<R>, Failure> {
+        proxy::forward(context, &self.node, (operation, &[&self.task.id.to_string()]), request).await
+    }
+}
+
+/// Opens a stream of frames to a host. If the host is lost, the client gets a last frame with the reason.
+pub(super) async fn converse<T>(
+    context: &Context,
+    node: &Node,
+    route: (Operation<(), operation::Frames<T>, operation::Frames<Ended>>, &[&str]),
+    body: reqwest::Body,
+) -> Result<Response, Failure> {
+    let headers = HeaderMap::from_iter([(header::CONTENT_TYPE, HeaderValue::from_static(FRAMES))]);
+    let response = proxy::forward(context, node, route, Forwarded::new(headers, body)).await?;
+    Ok(until_end(response.0, &node.name))
+}
+
+/// The words of a command as they are logged.
+pub(super) fn words(command: &[String]) -> String {
+    let text = format!("{command:?}");
+    match text.char_indices().nth(LONGEST_COMMAND) {
+        Some((end, _)) => format!("{}…", &text[..end]),
+        None => text,
+    }
+}
+
+pub async fn exec(context: &Context, id: TaskId, frames: IncomingFrames<ExecRequest>) -> Result<Response, Failure> {
+    let place = Place::find(context, id).await?;
+    let (wanted, body) = frames.begin().await?;
+    let (command, user) = (words(&wanted.command), wanted.user.as_deref().unwrap_or_default());
+    let Place { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, command, user, privileged = wanted.privileged, "exec");
+    converse(context, node, (operations::HOST_TASK_EXEC, &[&id.to_string()]), body.body()).await
+}
+
+pub async fn attach(context: &Context, id: TaskId, frames: IncomingFrames<AttachRequest>) -> Result<Response, Failure> {
+    let place = Place::find(context, id).await?;
+    let (wanted, body) = frames.begin().await?;
+    let Place { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, input = wanted.input, "attach");
+    converse(context, node, (operations::HOST_TASK_ATTACH, &[&id.to_string()]), body.body()).await
+}
+
+pub async fn forward(
+    context: &Context,
+    id: TaskId,
+    frames: IncomingFrames<ForwardRequest>,
+) -> Result<Response, Failure> {
+    let place = Place::find(context, id).await?;
+    let (wanted, body) = frames.begin().await?;
+    let Place { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, port = wanted.port, "port-forward");
+    converse(context, node, (operations::HOST_TASK_FORWARD, &[&id.to_string()]), body.body()).await
+}
+
+pub async fn path(context: &Context, id: TaskId, request: Forwarded) -> Result<Proxied<Json<PathView>>, Failure> {
+    Place::find(context, id).await?.forward(context, operations::HOST_TASK_PATH, request).await
+}
+
+pub async fn files(
+    context: &Context,
+    id: TaskId,
+    query: PathQuery,
+    request: Forwarded,
+) -> Result<Proxied<Binary>, Failure> {
+    let place = Place::find(context, id).await?;
+    let Place { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, path = query.path, "copy from a task");
+    place.forward(context, operations::HOST_TASK_FILES, request).await
+}
+
+pub async fn put_files(
+    context: &Context,
+    id: TaskId,
+    query: PutFilesQuery,
+    request: Forwarded,
+) -> Result<Proxied<()>, Failure> {
+    let place = Place::find(context, id).await?;
+    let Place { task, node } = &place;
+    tracing::info!(task = %id, service = %task.service, node = node.name, path = query.path, "copy to a task");
+    place.forward(context, operations::HOST_TASK_PUT_FILES, request).await
+}
+
+/// The frames of a client. The first one contains a `T`.
+pub struct IncomingFrames<T>(RawBody, PhantomData<fn() -> T>);
+
+impl<T: DeserializeOwned> IncomingFrames<T> {
+    pub const fn new(body: RawBody) -> Self {
+        Self(body, PhantomData)
+    }
+
+    pub(super) async fn begin(self) -> Result<(T, Begun), Failure> {
+        begin(self.0).await
+    }
+}
+
+/// A body whose first frame has been read.
+pub(super) struct Begun {
+    /// What the first frame has in it.
+    content: Bytes,
+    /// What came with it.
+    rest: Bytes,
+    following: BodyDataStream,
+}
+
+impl Begun {
+    /// The whole body again.
+    fn body(self) -> reqwest::Body {
+        let content = self.content.clone();
+        self.with(content)
+    }
+
+    /// The body with another first frame.
+    pub(super) fn with(self, content: Bytes) -> reqwest::Body {
+        let first = [Frame::Begin(content).encode(), self.rest];
+        reqwest::Body::wrap_stream(stream::iter(first.map(Ok)).chain(self.following))
+    }
+}
+
+/// Reads the first frame of a body.
+async fn begin<T: DeserializeOwned>(body: RawBody) -> Result<(T, Begun), Failure> {
+    let refuse = |reason: String| Failure::new(ErrorCode::BadRequest, reason);
+    let mut following = body.into_data_stream();
+    let mut frames = Frames::default();
+    let reading = async {
+        loop {
+            match frames.take().map_err(|error| refuse(error.to_string()))? {
+                Some(Frame::Begin(content)) => return Ok(content),
+                Some(_) => return Err(refuse("the first frame does not say what is wanted".to_owned())),
+                None => {}
+            }
+            let chunk = following.next().await.ok_or_else(|| refuse("the body has no first frame".to_owned()))?;
+            frames.push(&chunk.map_err(|error| refuse(error.to_string()))?);
+        }
+    };
+    let late = |_elapsed| refuse(format!("the first frame did not come within {} s", BEGIN.as_secs()));
+    let content = tokio::time::timeout(BEGIN, reading).await.map_err(late)??;
+    let wanted =
+        serde_json::from_slice(&content).map_err(|error| refuse(format!("the first frame is not valid: {error}")))?;
+    Ok((wanted, Begun { content, rest: frames.into_rest(), following }))
+}
+
+/// The answer of a host. If it is a stream of frames, the client hears when the host is lost.
+fn until_end(answer: Response, node: &str) -> Response {
+    if !answer.status().is_success() {
+        return answer;
+    }
+    let frames = with_end(answer.into_body().into_data_stream(), node.to_owned());
+    let mut response = Response::new(RawBody::from_stream(frames));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(FRAMES));
+    response
+}
+
+/// Why the connection to a host broke, if nothing more is known.
+const ENDED: &str = "it ended the connection";
+
+/// Pure. What the kernel or the protocol says, without the names of the layers above.
+fn reason(error: &(dyn std::error::Error + 'static)) -> String {
+    let mut innermost = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    match innermost.downcast_ref::<std::io::Error>() {
+        Some(error) if error.kind() == std::io::ErrorKind::UnexpectedEof => ENDED.to_owned(),
+        _ => innermost.to_string(),
+    }
+}
+
+/// The frames of a host as a whole. If they stop without a last one, that is added, with the reason.
+fn with_end<E: std::error::Error + 'static>(
+    frames: impl Stream<Item = Result<Bytes, E>> + Send + Unpin + 'static,
+    node: String,
+) -> impl Stream<Item = Result<Bytes, std::convert::Infallible>> + Send {
+    let begun = Some((frames, Frames::default()));
+    stream::unfold((begun, node), async |(state, node)| {
+        let (mut source, mut frames) = state?;
+        loop {
+            let reason = match source.next().await {
+                Some(Ok(bytes)) => {
+                    frames.push(&bytes);
+                    let mut whole = BytesMut::new();
+                    let broken = loop {
+                        match frames.take() {
+                            Ok(Some(frame)) => {
+                                whole.extend_from_slice(&frame.encode());
+                                if matches!(frame, Frame::End(_)) {
+                                    return Some((Ok(whole.freeze()), (None, node)));
+                                }
+                            }
+                            Ok(None) => break None,
+                            Err(error) => break Some(error.to_string()),
+                        }
+                    };
+                    match broken {
+                        None if whole.is_empty() => continue,
+                        None => return Some((Ok(whole.freeze()), (Some((source, frames)), node))),
+                        Some(reason) => reason,
+                    }
+                }
+                Some(Err(error)) => reason(&error),
+                None => ENDED.to_owned(),
+            };
+            let error = ErrorBody::new(ErrorCode::Unavailable, format!("the connection to {node} broke: {reason}"));
+            let end = Frame::end(&Ended { exit_code: None, error: Some(error) });
+            return Some((Ok(end.encode()), (None, node)));
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn seen(chunks: Vec<Result<Bytes, std::io::Error>>) -> Vec<Frame> {
+        let mut frames = Frames::default();
+        let mut out = Box::pin(with_end(stream::iter(chunks), "node2".to_owned()));
+        while let Some(Ok(bytes)) = out.next().await {
+            frames.push(&bytes);
+        }
+        std::iter::from_fn(|| frames.take().unwrap()).collect()
+    }
+
+    #[tokio::test]
+    async fn a_stream_always_has_an_end() {
+        let output = Frame::Output(Bytes::from_static(b"out"));
+        let end = Frame::end(&Ended { exit_code: Some(0), error: None });
+        let (bytes, last) = (output.encode(), end.encode());
+        let cut = |at: usize| vec![Ok(bytes.slice(..at)), Ok(bytes.slice(at..)), Ok(last.clone())];
+        assert_eq!(seen(cut(3)).await, [output.clone(), end]);
+        let broken = vec![Ok(bytes.clone()), Ok(bytes.slice(..6)), Err(std::io::ErrorKind::TimedOut.into())];
+        let frames = seen(broken).await;
+        let [first, Frame::End(told)] = &frames[..] else { panic!("{frames:?}") };
+        let told: Ended = serde_json::from_slice(told).unwrap();
+        assert_eq!((first, told.exit_code), (&output, None));
+        assert_eq!(told.error.unwrap().message, "the connection to node2 broke: timed out");
+    }
+
+    #[test]
+    fn a_long_command_is_cut() {
+        assert_eq!(words(&["sh".to_owned(), "a b".to_owned()]), r#"["sh", "a b"]"#);
+        assert!(words(&["é".repeat(10_000)]).len() < 3 * LONGEST_COMMAND);
+    }
+}

@@ -1,0 +1,40 @@
+//! What the tasks of all nodes use.
+
+use std::time::Duration;
+
+use axum::http::Method;
+use futures::future::join_all;
+use stack_api::routes;
+use stack_api::tasks::usage::NodeUsage;
+use stack_model::Readiness;
+use stack_model::node::OPENS_TASKS;
+
+use super::{Context, Failure, hosts};
+
+/// A host that does not answer in this time is shown without its usage.
+const ASK: Duration = Duration::from_secs(3);
+
+pub async fn all(context: &Context) -> Result<Vec<NodeUsage>, Failure> {
+    let state = context.read().await?;
+    // Without a majority the readiness of hosts is unknown: all are asked.
+    let is_old = context.store.reads_old();
+    let answers = state.nodes.values().map(async |node| {
+        let answer = if node.description.protocol < OPENS_TASKS {
+            Err("it has an earlier release".to_owned())
+        } else if !is_old && node.readiness != Readiness::Ready {
+            Err("it is down".to_owned())
+        } else {
+            hosts::call(context, node, (Method::GET, routes::HOST_USAGE.path), ASK)
+                .await
+                .map_err(|failure| failure.0.message)
+        };
+        let (usage, problem) = match answer {
+            Ok(usage) => (Some(usage), None),
+            Err(problem) => (None, Some(problem)),
+        };
+        NodeUsage { node: node.id, name: node.name.clone(), usage, problem }
+    });
+    let mut nodes = join_all(answers).await;
+    nodes.sort_by(|one, other| one.name.cmp(&other.name));
+    Ok(nodes)
+}

@@ -1,0 +1,123 @@
+//! Pure. Rejects commands with invalid values.
+
+use stack_api::ErrorCode;
+use stack_model::validation::{Violation, validate, validate_network};
+use stack_model::{Content, FileKind, StackSpec};
+use stack_planner::{Command, State, trust};
+
+use super::Failure;
+use crate::signatures::VerifyingKey;
+
+const MAX_FILE_NAME_BYTES: usize = 64;
+const MAX_NETWORK_NAME_BYTES: usize = 128;
+
+pub(super) fn check(state: &State, command: &Command) -> Result<(), Failure> {
+    match command {
+        Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => stack(state, spec),
+        Command::PutNetwork { name, spec } => {
+            object_name("network", name, MAX_NETWORK_NAME_BYTES)?;
+            reject(ErrorCode::BadRequest, &validate_network(name, spec))
+        }
+        Command::CreateFile { kind, name, content, .. } => {
+            object_name(kind.as_str(), name, MAX_FILE_NAME_BYTES)?;
+            content_size(*kind, name, content)
+        }
+        Command::SetRegistryToken { name, token: Some(_) } if name.is_empty() || name.contains(':') => {
+            Err(bad_request(format!("`{name}` is not a valid token name: use at least one character and no `:`")))
+        }
+        Command::SetTrust { rule: Some(rule), .. } => {
+            VerifyingKey::read(&rule.key).map_err(|error| bad_request(format!("invalid key: {error}")))?;
+            rule.images.iter().try_for_each(|pattern| trust::check_pattern(pattern)).map_err(bad_request)
+        }
+        Command::SetRegistryToken { .. }
+        | Command::SetTrust { rule: None, .. }
+        | Command::Initialize { .. }
+        | Command::RotateToken { .. }
+        | Command::RemoveStack { .. }
+        | Command::Scale { .. }
+        | Command::Restart { .. }
+        | Command::SetStopped { .. }
+        | Command::AddNode { .. }
+        | Command::DescribeNode { .. }
+        | Command::UpdateNode { .. }
+        | Command::SetRole { .. }
+        | Command::SetReadiness { .. }
+        | Command::RemoveNode { .. }
+        | Command::Report { .. }
+        | Command::Reconcile { .. }
+        | Command::AcknowledgeNetworks { .. }
+        | Command::NoteClusterBackup { .. }
+        | Command::DeclareGuests { .. }
+        | Command::RemoveNetwork { .. }
+        | Command::ForgetVolume { .. }
+        | Command::ChangeVolume { .. }
+        | Command::PutManifest { .. }
+        | Command::RemoveManifest { .. }
+        | Command::PruneImages { .. }
+        | Command::PlaceCopies { .. }
+        | Command::LendImages { .. }
+        | Command::ReportCopies { .. }
+        | Command::LabelFile { .. }
+        | Command::RemoveFile { .. }
+        | Command::Commit { .. }
+        | Command::SetRegistryCredential { .. } => Ok(()),
+    }
+}
+
+/// Tolerates a value that a stored version of the stack already has. An earlier release accepted it, and it must not block a
+/// redeploy, a rollback, or a change of another service.
+fn stack(state: &State, spec: &StackSpec) -> Result<(), Failure> {
+    let mut violations = validate(spec);
+    if let Some(stored) = state.stacks.get(&spec.name).filter(|stored| !violations.is_empty() && !stored.removing) {
+        let versions = stored.versions.iter().filter_map(|version| version.spec.as_ref()).chain([&stored.spec]);
+        let tolerated: Vec<Violation> = versions.flat_map(|spec| validate(spec)).collect();
+        violations.retain(|violation| !tolerated.contains(violation));
+    }
+    reject(ErrorCode::Unprocessable, &violations)
+}
+
+fn reject(code: ErrorCode, violations: &[Violation]) -> Result<(), Failure> {
+    let Some((first, others)) = violations.split_first() else { return Ok(()) };
+    let message = match others.len() {
+        0 => first.to_string(),
+        count => format!("{first} (and {count} more)"),
+    };
+    Err(Failure::new(code, message).with_hint(first.rule.hint))
+}
+
+fn object_name(kind: &str, name: &str, max_bytes: usize) -> Result<(), Failure> {
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || matches!(character, '-' | '_' | '.');
+    if name.starts_with(|first: char| first.is_ascii_alphanumeric())
+        && name.len() <= max_bytes
+        && name.chars().all(is_allowed)
+    {
+        return Ok(());
+    }
+    Err(bad_request(format!("`{name}` is not a valid {kind} name"))
+        .with_hint(format!("use 1 to {max_bytes} letters, digits, `_`, `.` and `-`, with a letter or digit first")))
+}
+
+pub(super) fn content_size(kind: FileKind, name: &str, content: &Content) -> Result<(), Failure> {
+    if content.0.len() <= Content::LARGEST {
+        return Ok(());
+    }
+    let message = format!("the {kind} `{name}` has {} bytes; the limit is {}", content.0.len(), Content::LARGEST);
+    Err(Failure::new(ErrorCode::TooLarge, message).with_hint("put a large file into an image or on a volume"))
+}
+
+fn bad_request(message: String) -> Failure {
+    Failure::new(ErrorCode::BadRequest, message)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn object_names_are_safe_in_paths() {
+        assert!(object_name("secret", "db-password.v2", MAX_FILE_NAME_BYTES).is_ok());
+        for bad in ["", "-x", "a/b", "a b", &"x".repeat(65)] {
+            assert!(object_name("secret", bad, MAX_FILE_NAME_BYTES).is_err(), "{bad}");
+        }
+    }
+}

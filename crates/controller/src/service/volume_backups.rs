@@ -1,0 +1,117 @@
+//! The backups of volumes in their directory or bucket. A host reaches the target; the key to decrypt stays with the client.
+
+use std::time::Duration;
+
+use futures::future::join_all;
+use http::{HeaderMap, Method};
+use stack_api::backups::{BackupTargetRequest, StoredBackupView, VerifiedBackupView};
+use stack_api::operation::{Binary, Json};
+use stack_api::routes::operations;
+use stack_api::volumes::{LastBackupView, VolumeNodeQuery};
+use stack_api::{ErrorCode, routes};
+use stack_model::node::READS_BACKUPS;
+use stack_model::spec::BackupSpec;
+use stack_model::{Contents, Node, StackSpec};
+use stack_planner::backups::{credentials, schedule_of};
+use stack_planner::protocol::MinProtocol;
+use stack_planner::volumes::VolumeHome;
+
+use super::nodes::find_node;
+use super::proxy::{self, Forwarded, Proxied};
+use super::{Context, Failure, admission, hosts};
+
+/// A host gives a bucket 10 s for a check.
+const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+/// With all retries of the host.
+const LIST_TIMEOUT: Duration = Duration::from_secs(300);
+
+fn no_schedule(name: &str) -> Failure {
+    Failure::new(ErrorCode::NotFound, format!("no deployed stack backs up a volume `{name}`"))
+        .with_hint("add `x-stack-backup` to the volume, or name a directory or bucket with `--from`")
+}
+
+/// The host that reaches the target: that of the volume, and for a bucket any other one.
+fn host<'a>(context: &Context, state: &'a stack_planner::State, name: &str, spec: &BackupSpec) -> Option<&'a Node> {
+    let homes = state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
+    let own = (!spec.to.starts_with('/') || state.nodes.len() == 1).then(|| context.store.node());
+    homes.into_iter().chain(own).filter(|node| state.is_up(*node)).find_map(|node| state.nodes.get(&node))
+}
+
+async fn target(context: &Context, name: &str, node: Option<&str>) -> Result<(Node, BackupTargetRequest), Failure> {
+    let state = context.read().await?;
+    let (stack, spec) = schedule_of(&state, name).ok_or_else(|| no_schedule(name))?;
+    let node = match node {
+        Some(node) => find_node(&state, node)?,
+        None => host(context, &state, name, spec).ok_or_else(|| {
+            let message = format!("the backups of `{name}` are in {} on its host, and none is up", spec.to);
+            Failure::new(ErrorCode::Conflict, message).with_hint("name a copy of that directory with `--from`")
+        })?,
+    };
+    if node.description.protocol < READS_BACKUPS {
+        let message = format!("{} has an earlier release, and cannot read backups", node.name);
+        return Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` there, or use `--from`"));
+    }
+    let key = credentials(&state, &stack.spec, spec, &Contents::new());
+    Ok((node.clone(), BackupTargetRequest { spec: spec.clone(), key }))
+}
+
+pub async fn list(context: &Context, name: String, query: VolumeNodeQuery) -> Result<Vec<StoredBackupView>, Failure> {
+    let (node, body) = target(context, &name, query.node.as_deref()).await?;
+    let path = routes::fill(routes::HOST_BACKUPS.path, &[&name]);
+    hosts::call_with(context, &node, (Method::POST, &path), Some(&body), LIST_TIMEOUT).await
+}
+
+pub async fn read(
+    context: &Context,
+    (name, backup): (String, String),
+    query: VolumeNodeQuery,
+) -> Result<Proxied<Binary>, Failure> {
+    let (node, body) = target(context, &name, query.node.as_deref()).await?;
+    proxy::forward(context, &node, (operations::HOST_BACKUP, &[&backup]), Forwarded::json(HeaderMap::new(), &body)?)
+        .await
+}
+
+pub async fn run(context: &Context, name: String) -> Result<LastBackupView, Failure> {
+    let state = context.read().await?;
+    admission::require_on_controllers(&state, MinProtocol { version: READS_BACKUPS, feature: "backups on request" })?;
+    schedule_of(&state, &name).ok_or_else(|| no_schedule(&name))?;
+    let due = context.control.back_up_now(&name).await.map_err(Failure)?;
+    Ok(LastBackupView { due, problem: None, succeeded: None })
+}
+
+pub async fn verify(context: &Context, request: Forwarded) -> Result<Proxied<Json<VerifiedBackupView>>, Failure> {
+    proxy::to_node(context, operations::HOST_BACKUP_VERIFY, &context.store.node().to_string(), request).await
+}
+
+/// Refuses a deploy with a new target that takes no backups. An unchanged one is not tried: its outage must not block a release.
+pub(super) async fn check_targets(
+    context: &Context,
+    state: &stack_planner::State,
+    stack: &StackSpec,
+    contents: &Contents,
+) -> Result<(), Failure> {
+    let before = state.stacks.get(&stack.name).map(|stack| &stack.spec);
+    let checks = stack.volumes.iter().filter_map(|(key, volume)| {
+        let spec = volume.backup.as_ref()?;
+        let settings = |stack: &StackSpec, spec: &BackupSpec| {
+            let key = credentials(state, stack, spec, contents);
+            (spec.to.clone(), spec.endpoint.clone(), spec.region.clone(), spec.recipients.clone(), key)
+        };
+        let former = before.and_then(|before| Some(settings(before, before.volumes.get(key)?.backup.as_ref()?)));
+        if former == Some(settings(stack, spec)) {
+            return None;
+        }
+        let name = stack.name.full_name(volume.name.as_ref(), key);
+        let node = host(context, state, &name, spec).filter(|node| node.description.protocol >= READS_BACKUPS)?;
+        let body = BackupTargetRequest { spec: spec.clone(), key: credentials(state, stack, spec, contents) };
+        Some(async move {
+            let route = (Method::POST, routes::HOST_BACKUP_CHECK.path);
+            hosts::call_with::<()>(context, node, route, Some(&body), CHECK_TIMEOUT).await.map_err(|failure| {
+                let message =
+                    format!("{} cannot back up volume `{key}` to {}: {}", node.name, spec.to, failure.0.message);
+                Failure::new(ErrorCode::Unprocessable, message).with_hint("correct `x-stack-backup`, or its secret")
+            })
+        })
+    });
+    join_all(checks.collect::<Vec<_>>()).await.into_iter().collect()
+}

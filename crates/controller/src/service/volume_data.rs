@@ -1,0 +1,231 @@
+//! Backups, restores and moves of volumes. The data passes through the controller as a stream and is not stored there.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use http::HeaderMap;
+use stack_api::operation::Binary;
+use stack_api::routes::operations;
+use stack_api::views::Written;
+use stack_api::volumes::{BackupQuery, MoveVolumeRequest, RestoreQuery, RestoredVolumeView, VolumeUserView};
+use stack_api::{ErrorCode, routes};
+use stack_model::node::{COPIES_BLOCKS, MOVES_VOLUMES, READS_BACKUPS};
+use stack_model::{Node, NodeId, Readiness, ServiceKey};
+use stack_planner::moves::{self, VolumeChange};
+use stack_planner::protocol::MinProtocol;
+use stack_planner::volumes::{self, VolumeHome};
+use stack_planner::{Command, Rejected};
+
+use super::nodes::find_node;
+use super::proxy::{self, Forwarded, Proxied};
+use super::volumes::{ask_host, holders, unknown, wait_for_ends};
+use super::{Context, Failure, admission, hosts};
+
+/// For the tasks that a restore stops.
+const STOP_TIMEOUT: Duration = Duration::from_secs(600);
+
+fn several(name: &str, nodes: &[&Node]) -> Failure {
+    let nodes: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    let message = format!("volume `{name}` has different data on {}", nodes.join(" and "));
+    Failure::new(ErrorCode::Conflict, message).with_hint("name one of them with `--node`")
+}
+
+/// Pure. The nodes that the state has for a volume, and that are members.
+fn homes<'a>(state: &'a stack_planner::State, name: &str) -> Vec<&'a Node> {
+    let homes: BTreeSet<NodeId> = state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
+    homes.iter().filter_map(|id| state.nodes.get(id)).collect()
+}
+
+pub async fn backup(
+    context: &Context,
+    name: String,
+    query: BackupQuery,
+    headers: HeaderMap,
+) -> Result<Proxied<Binary>, Failure> {
+    let state = context.read().await?;
+    let mut nodes = match &query.node {
+        Some(node) => vec![find_node(&state, node)?],
+        None => homes(&state, &name),
+    };
+    if nodes.is_empty() {
+        // No task ever ran with it.
+        nodes = holders(context, &state, &name).await?;
+    }
+    let node = match nodes.as_slice() {
+        [] => return Err(unknown(&name)),
+        [node] => *node,
+        several_nodes => return Err(several(&name, several_nodes)),
+    };
+    if node.readiness == Readiness::Down && !context.store.reads_old() {
+        return Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is on {}, which is down", node.name)));
+    }
+    let request = Forwarded { headers, query: Some(format!("live={}", query.live)), body: "".into() };
+    proxy::forward(context, node, (operations::HOST_VOLUME_BACKUP, &[&name]), request).await
+}
+
+pub async fn restore(
+    context: &Context,
+    name: String,
+    query: RestoreQuery,
+    upload: Forwarded,
+) -> Result<RestoredVolumeView, Failure> {
+    let state = context.read().await?;
+    let node = restore_target(&state, &name, query.node.as_deref())?.id;
+    let running =
+        volumes::services(&state, &name).filter(|(_, service, _)| query.stop && !service.stopped && !service.removing);
+    let services: BTreeSet<ServiceKey> = running.map(|(key, ..)| key.clone()).collect();
+    if services.is_empty() {
+        return replace_data(context, &name, node, upload).await;
+    }
+    let required = MinProtocol { version: READS_BACKUPS, feature: "stopping services for a restore" };
+    admission::require_on_controllers(&state, required)?;
+    let context = context.clone();
+    // On a task of its own: the services must start again also if the client goes away.
+    let restored = tokio::spawn(async move {
+        let set_stopped = |stopped| Command::SetStopped { services: services.clone(), stopped };
+        context.propose(set_stopped(true)).await?;
+        let mut states = context.store.watch();
+        let have_ended = states.wait_for(|state| volumes::tasks(state, &name).all(|task| !state.is_up(task.node)));
+        // A task that is left is named by the next check.
+        let _ = tokio::time::timeout(STOP_TIMEOUT, have_ended).await;
+        let restored = replace_data(&context, &name, node, upload).await;
+        context.propose(set_stopped(false)).await.map_err(|Failure(error)| {
+            let result =
+                restored.as_ref().map_or_else(|failure| failure.0.message.as_str(), |_| "the volume is restored");
+            Failure::new(ErrorCode::Unavailable, format!("{result}, and its services are still stopped: {error}"))
+                .with_hint("`stack start` starts them")
+        })?;
+        Ok(RestoredVolumeView { restarted: services.into_iter().collect(), ..restored? })
+    });
+    restored.await.map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?
+}
+
+fn restore_target<'a>(state: &'a stack_planner::State, name: &str, node: Option<&str>) -> Result<&'a Node, Failure> {
+    let node = match (node, homes(state, name).as_slice()) {
+        (Some(node), _) => find_node(state, node)?,
+        (None, [node]) if !state.is_up(node.id) => {
+            let message = format!("volume `{name}` is on {}, which is down", node.name);
+            let hint = "`--node NODE` restores it on another host, and its task starts there";
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+        (None, [node]) => *node,
+        (None, []) if state.nodes.len() == 1 => state.nodes.values().next().ok_or_else(|| unknown(name))?,
+        (None, []) => {
+            let message = format!("no host has volume `{name}`");
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint("name a host with `--node`"));
+        }
+        (None, nodes) => return Err(several(name, nodes)),
+    };
+    if !state.is_up(node.id) {
+        return Err(Failure::new(ErrorCode::Conflict, format!("{} is down", node.name)));
+    }
+    Ok(node)
+}
+
+async fn replace_data(
+    context: &Context,
+    name: &str,
+    node: NodeId,
+    upload: Forwarded,
+) -> Result<RestoredVolumeView, Failure> {
+    let before = context.store.state();
+    wait_for_ends(context, name, |node| before.is_up(node)).await?;
+    // Its revision becomes the generation of the data, and must be above that of every task that had the volume.
+    let state = context.store.state();
+    let (node, homes) = (find_node(&state, &node.to_string())?, homes(&state, name));
+    let settles = homes.iter().map(|node| node.id).ne([node.id]);
+    let settle = Command::ChangeVolume { name: name.to_owned(), change: VolumeChange::Settle { node: node.id } };
+    if settles {
+        context.check(&state, &settle)?;
+    }
+    let spec = volumes::spec(&state, name);
+    let labels = spec.map(|spec| spec.labels.clone()).unwrap_or_default();
+    let labels =
+        serde_json::to_string(&labels).map_err(|error| Failure::new(ErrorCode::Internal, error.to_string()))?;
+    let keep = if node.description.protocol >= READS_BACKUPS { "&keep=true" } else { "" };
+    let host_query = format!("generation={}&labels={}{keep}", state.revision, routes::encode(&labels));
+    let upload = Forwarded { query: Some(host_query), ..upload };
+    let response = proxy::send(context, node, (routes::HOST_VOLUME_RESTORE, &[name]), upload).await?;
+    // The data is replaced even if the rest of the response is lost.
+    let replaced = hosts::successful(node, response).await?.json().await.unwrap_or_default();
+    if settles {
+        context.propose(settle).await?;
+    }
+    let others = homes.iter().filter(|other| other.id != node.id).map(|other| other.name.clone());
+    Ok(RestoredVolumeView { node: node.name.clone(), outdated: others.collect(), replaced, restarted: Vec::new() })
+}
+
+/// All that can fail is checked before tasks are stopped.
+pub async fn begin_move(
+    context: &Context,
+    name: String,
+    MoveVolumeRequest { to }: MoveVolumeRequest,
+) -> Result<Written, Failure> {
+    context.store.read_barrier().await?;
+    let mut state = stack_planner::State::clone(&context.store.state());
+    stack_planner::inventory::adopt(&mut state, &name);
+    let home = state.volumes.get(&name).ok_or_else(|| unknown(&name))?;
+    let target = match to {
+        Some(to) => find_node(&state, &to)?,
+        None => find_node(&state, &moves::best_target(&state, &name)?.to_string())?,
+    };
+    context
+        .check(&state, &Command::ChangeVolume { name: name.clone(), change: VolumeChange::Move { to: target.id } })?;
+    if home.moving.is_none() && !home.nodes().contains(&target.id) {
+        for name in moves::together(&state, &name) {
+            for task in stack_planner::volumes::tasks(&state, &name) {
+                stack_planner::reconciliation::check_replaceable(&state, &task.service)?;
+            }
+            check_hosts(context, &state, &name, target).await?;
+        }
+        moves::check_target(&state, &name, target.id)?;
+    }
+    let can_pre_copy = state.controllers_know(COPIES_BLOCKS)
+        && homes(&state, &name).into_iter().chain([target]).all(|node| node.description.protocol >= COPIES_BLOCKS);
+    let to = target.id;
+    let change = if can_pre_copy { VolumeChange::MoveWithPreCopy { to } } else { VolumeChange::Move { to } };
+    context.write(Command::ChangeVolume { name: name.clone(), change }).await
+}
+
+/// Whether the hosts can move a volume. Planner and hosts check the rest.
+async fn check_hosts(
+    context: &Context,
+    state: &stack_planner::State,
+    name: &str,
+    target: &Node,
+) -> Result<(), Failure> {
+    let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason }.into());
+    let homes = homes(state, name);
+    let [source] = homes.as_slice() else { return Ok(()) };
+    for node in [*source, target] {
+        if node.description.protocol < MOVES_VOLUMES {
+            return refused(format!("{} has an earlier release: update `stackd` there first", node.name));
+        }
+    }
+    if source.readiness != Readiness::Ready || target.readiness != Readiness::Ready {
+        return Ok(());
+    }
+    let found = ask_host(context, source, Some(name)).await?;
+    let Some(volume) = found.first() else { return refused(format!("{} has no such volume", source.name)) };
+    if let Some(device) = volume.options.get("device") {
+        return refused(format!("it mounts {device}: use the tools of that storage"));
+    }
+    let needs_it = |user: &&VolumeUserView| user.task.is_none() && user.needs_volume();
+    if let Some(user) = volume.containers.iter().find(needs_it) {
+        return refused(format!("container {} on {} has it: remove that first", user.container, source.name));
+    }
+    if target.description.protocol >= stack_model::node::SHIPS_FILES {
+        // A task may have run there before its first write to a relative mount.
+        let path = routes::fill(routes::HOST_VOLUME_DISCARD.path, &[name]);
+        hosts::call::<()>(context, target, (http::Method::POST, &path), super::shipping::HOST_TIMEOUT).await?;
+    }
+    let is_outdated = state.volumes.get(name).is_some_and(|home| home.outdated.contains_key(&target.id));
+    if !is_outdated && !ask_host(context, target, Some(name)).await?.is_empty() {
+        let remedy = format!(
+            "if you do not need its data (`stack volume inspect {name}`), `stack volume rm {name} --node {}` deletes it",
+            target.name
+        );
+        return refused(format!("{} has another volume of this name: {remedy}", target.name));
+    }
+    Ok(())
+}

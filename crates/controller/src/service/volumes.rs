@@ -1,0 +1,336 @@
+//! Volumes of stacks and the hosts with their data.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use futures::future::join_all;
+use stack_api::views::{VolumeView, Written};
+use stack_api::volumes::{
+    FailedMoveView, HostVolumeView, LastBackupView, RemovedVolumeView, UnusedVolumeView, VolumeDetail, VolumeHostView,
+    VolumeMoveView, VolumeNodeQuery, VolumeTaskView, VolumeUserView, VolumesQuery,
+};
+use stack_api::{ErrorCode, routes};
+use stack_model::node::MOVES_VOLUMES;
+use stack_model::{Node, NodeId, Readiness, ServiceKey, StackSpec, Task};
+use stack_planner::moves::{Transfer, VolumeChange};
+use stack_planner::volumes::{
+    VolumeHome, is_host_path, is_only_on, needed, services, spec as volume_spec, tasks, users,
+};
+use stack_planner::{Command, Rejected, standby};
+
+use super::nodes::find_node;
+use super::{Context, Failure, hosts};
+
+/// A host counts files for at most four seconds.
+const ASK: Duration = Duration::from_secs(8);
+/// Tasks that end are waited for.
+const ENDING: Duration = Duration::from_secs(20);
+/// The removal of many files takes long.
+const REMOVE: Duration = Duration::from_secs(10 * 60);
+
+/// The services whose only task must run on one host, by that host's name.
+fn bound_to(state: &stack_planner::State, name: &str) -> BTreeMap<String, Vec<ServiceKey>> {
+    let mut bound_to: BTreeMap<String, Vec<ServiceKey>> = BTreeMap::new();
+    for (key, service, slot) in services(state, name) {
+        let node = needed(state, key, service, slot).find(|(_, volume)| *volume == name);
+        if let Some(node) = node.and_then(|(node, _)| state.nodes.get(&node)) {
+            bound_to.entry(node.name.clone()).or_default().push(key.clone());
+        }
+    }
+    bound_to
+}
+
+/// Refuses a deploy that switches `x-stack-per-replica` for a volume with data: the first replica would start with an empty one.
+pub(super) fn keep_per_replica_data(state: &stack_planner::State, stack: &StackSpec) -> Result<(), Failure> {
+    for (key, volume) in stack.volumes.iter().filter(|(_, volume)| !volume.start_empty) {
+        let shared = stack.name.full_name(volume.name.as_ref(), key);
+        let first = format!("{shared}.1");
+        let (old, new) = if volume.per_replica { (shared, first) } else { (first, shared) };
+        let is_mounted = services(state, &old).any(|(service, ..)| service.stack == stack.name);
+        if is_mounted && state.volumes.contains_key(&old) && !state.volumes.contains_key(&new) {
+            let message = format!(
+                "with this change of `x-stack-per-replica`, volume `{key}` is {new} and empty: its data is in {old}"
+            );
+            let hint = format!(
+                "stop the service, and copy the data: `stack volume backup {old} - | stack volume restore {new} - --node NODE`. Or give it up: `stack volume forget {old}`"
+            );
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
+        }
+    }
+    Ok(())
+}
+
+pub async fn list(context: &Context, query: VolumesQuery) -> Result<Vec<VolumeView>, Failure> {
+    context.store.read_barrier().await?;
+    let state = stack_planner::inventory::with_unrecorded(&context.store.state());
+    let mut sizes: BTreeMap<String, u64> = BTreeMap::new();
+    if query.sizes && !state.volumes.is_empty() {
+        let answers = ask_all(context, &state, None).await;
+        for volume in answers.into_iter().flat_map(|(_, answer)| answer.unwrap_or_default()) {
+            if let Some(bytes) = volume.size_bytes {
+                *sizes.entry(volume.name).or_default() += bytes;
+            }
+        }
+    }
+    let standbys = standby::status(&state, context.store.time());
+    let view = |(name, home): (&String, &VolumeHome)| VolumeView {
+        name: name.clone(),
+        nodes: home.nodes().iter().filter_map(|id| state.nodes.get(id)).map(|node| node.name.clone()).collect(),
+        services: services(&state, name).map(|(key, ..)| key.clone()).collect(),
+        bound: bound_to(&state, name),
+        only_on: home
+            .nodes()
+            .iter()
+            .filter(|id| is_only_on(&state, name, **id))
+            .filter_map(|id| state.nodes.get(id))
+            .map(|node| node.name.clone())
+            .collect(),
+        size_bytes: sizes.get(name).copied(),
+        moving: moving(&state, name).0,
+        failed_move: moving(&state, name).1,
+        backup: last_backup(home),
+        standby: super::standby::view(&state, &standbys, name),
+    };
+    Ok(state.volumes.iter().filter(|(name, _)| !is_host_path(name)).map(view).collect())
+}
+
+pub async fn forget(context: &Context, name: String) -> Result<Written, Failure> {
+    context.write(Command::ForgetVolume { name }).await
+}
+
+/// The volumes of one host, or the one with this name.
+pub(super) async fn ask_host(
+    context: &Context,
+    node: &Node,
+    name: Option<&str>,
+) -> Result<Vec<HostVolumeView>, Failure> {
+    let query = name.map(|name| format!("?name={}", routes::encode(name))).unwrap_or_default();
+    let path = format!("{}{query}", routes::HOST_VOLUMES.path);
+    hosts::call(context, node, (http::Method::GET, &path), ASK).await
+}
+
+/// The volumes of all hosts that are up, or the one with this name.
+async fn ask_all<'a>(
+    context: &Context,
+    state: &'a stack_planner::State,
+    name: Option<&str>,
+) -> Vec<(&'a Node, Result<Vec<HostVolumeView>, Failure>)> {
+    // Without a majority the readiness of hosts is unknown: all are asked.
+    let is_up = |node: &&Node| context.store.reads_old() || node.readiness == Readiness::Ready;
+    let questions =
+        state.nodes.values().filter(is_up).map(|node| async move { (node, ask_host(context, node, name).await) });
+    join_all(questions).await
+}
+
+/// Waits for the tasks that end already.
+///
+/// # Errors
+/// A task goes on with the volume.
+pub(super) async fn wait_for_ends(
+    context: &Context,
+    name: &str,
+    is_meant: impl Fn(NodeId) -> bool,
+) -> Result<(), Failure> {
+    let using = |state: &stack_planner::State| -> Option<Task> {
+        let mut found = users(state, name).filter(|task| is_meant(task.node)).peekable();
+        let first = found.peek().copied().cloned();
+        found.find(|task| task.is_active()).cloned().or(first)
+    };
+    let mut states = context.store.watch();
+    let is_settled = |state: &std::sync::Arc<stack_planner::State>| using(state).is_none_or(|task| task.is_active());
+    // A task that ends for longer is named below.
+    let _ = tokio::time::timeout(ENDING, states.wait_for(is_settled)).await;
+    match using(&context.store.state()) {
+        Some(task) => Err(Rejected::VolumeInUse { volume: name.to_owned(), service: task.service }.into()),
+        None => Ok(()),
+    }
+}
+
+/// The hosts with a volume of this name.
+pub(super) async fn holders<'a>(
+    context: &Context,
+    state: &'a stack_planner::State,
+    name: &str,
+) -> Result<Vec<&'a Node>, Failure> {
+    let mut found = Vec::new();
+    for (node, answer) in ask_all(context, state, Some(name)).await {
+        if !answer?.is_empty() {
+            found.push(node);
+        }
+    }
+    Ok(found)
+}
+
+fn moving(state: &stack_planner::State, name: &str) -> (Option<VolumeMoveView>, Option<FailedMoveView>) {
+    let named = |id: NodeId| state.nodes.get(&id).map_or_else(|| id.to_string(), |node| node.name.clone());
+    let Some(home) = state.volumes.get(name) else { return (None, None) };
+    let stops = tasks(state, name).next().is_some();
+    let moving = home.moving.as_ref().map(|moving| VolumeMoveView {
+        from: named(moving.from),
+        to: named(moving.to),
+        since: moving.since,
+        step: match moving.transfer {
+            Transfer::PreCopy => "pre-copies its data",
+            Transfer::Archive | Transfer::Remainder if stops => "stops its tasks",
+            Transfer::Archive | Transfer::Remainder => "copies its data",
+        }
+        .to_owned(),
+    });
+    let failed = home.failed.as_ref().map(|failed| FailedMoveView {
+        to: named(failed.to),
+        generation: failed.generation,
+        reason: failed.reason.clone(),
+    });
+    (moving, failed)
+}
+
+fn last_backup(home: &VolumeHome) -> Option<LastBackupView> {
+    home.backup.as_ref().map(|last| LastBackupView {
+        due: last.due,
+        problem: last.problem.clone(),
+        succeeded: last.succeeded,
+    })
+}
+
+pub(super) fn unknown(name: &str) -> Failure {
+    Failure::new(ErrorCode::NotFound, format!("there is no volume `{name}`"))
+        .with_hint("`stack volume ls` lists the volumes of stacks")
+}
+
+pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Failure> {
+    let state = context.read().await?;
+    let answers = ask_all(context, &state, Some(&name)).await;
+    let homes: BTreeSet<NodeId> = state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
+    let mut hosts = Vec::new();
+    for node in state.nodes.values() {
+        let answer = answers.iter().find(|(asked, _)| asked.id == node.id).map(|(_, answer)| answer);
+        let (volume, problem) = match answer {
+            Some(Ok(volumes)) => (volumes.first().cloned(), None),
+            Some(Err(failure)) => (None, Some(failure.0.message.clone())),
+            None => (None, Some("it is down".to_owned())),
+        };
+        if volume.is_some() || (problem.is_some() && homes.contains(&node.id)) {
+            hosts.push(VolumeHostView { node: node.name.clone(), volume, problem });
+        }
+    }
+    hosts.sort_by(|one, other| one.node.cmp(&other.node));
+    let spec = volume_spec(&state, &name);
+    if hosts.is_empty() && homes.is_empty() && spec.is_none() {
+        return Err(unknown(&name));
+    }
+    let found = || hosts.iter().filter_map(|host| host.volume.as_ref());
+    let first = found().next();
+    let tasks = tasks(&state, &name).map(|task| VolumeTaskView {
+        id: task.id,
+        service: task.service.clone(),
+        node: state.nodes.get(&task.node).map_or_else(|| task.node.to_string(), |node| node.name.clone()),
+        ready: task.status.ready,
+    });
+    Ok(VolumeDetail {
+        driver: spec.and_then(|spec| spec.driver.clone()).unwrap_or_else(|| "local".to_owned()),
+        options: first
+            .map(|volume| volume.options.clone())
+            .or_else(|| Some(spec?.driver_options.clone()))
+            .unwrap_or_default(),
+        labels: first.map(|volume| volume.labels.clone()).or_else(|| Some(spec?.labels.clone())).unwrap_or_default(),
+        size_bytes: found().filter_map(|volume| volume.size_bytes).reduce(u64::saturating_add),
+        last_used_at: found().filter_map(|volume| volume.last_used_at).max(),
+        services: services(&state, &name).map(|(key, ..)| key.clone()).collect(),
+        bound: bound_to(&state, &name),
+        tasks: tasks.collect(),
+        hosts,
+        moving: moving(&state, &name).0,
+        failed_move: moving(&state, &name).1,
+        backup: state.volumes.get(&name).and_then(last_backup),
+        standby: super::standby::view(&state, &standby::status(&state, context.store.time()), &name),
+        name,
+    })
+}
+
+/// A volume without a service is unused if no container on the host needs it.
+pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure> {
+    let state = context.read().await?;
+    if let Some(hosts) = stack_planner::reconciliation::awaited_hosts(&state) {
+        return Err(Failure::new(ErrorCode::Conflict, format!("services that need these volumes may run on {hosts}")));
+    }
+    let mut unused = Vec::new();
+    for (node, answer) in ask_all(context, &state, None).await {
+        for volume in answer? {
+            let is_needed = volume.containers.iter().any(VolumeUserView::needs_volume);
+            let is_of_stack =
+                services(&state, &volume.name).next().is_some() || tasks(&state, &volume.name).next().is_some();
+            if !is_needed && !is_of_stack {
+                unused.push(UnusedVolumeView {
+                    name: volume.name,
+                    node: node.id,
+                    node_name: node.name.clone(),
+                    size_bytes: volume.size_bytes,
+                    last_used_at: volume.last_used_at,
+                });
+            }
+        }
+    }
+    unused.sort_by(|one, other| (&one.name, &one.node_name).cmp(&(&other.name, &other.node_name)));
+    Ok(unused)
+}
+
+pub async fn remove(
+    context: &Context,
+    name: String,
+    query: VolumeNodeQuery,
+) -> Result<Vec<RemovedVolumeView>, Failure> {
+    let state = context.read().await?;
+    let only = query.node.as_deref().map(|node| find_node(&state, node)).transpose()?;
+    let is_meant = |node: NodeId| only.is_none_or(|only| only.id == node);
+    wait_for_ends(context, &name, is_meant).await?;
+    if state.volumes.get(&name).is_some_and(|home| home.moving.is_some()) {
+        return Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` moves to another host now")));
+    }
+    let homes: BTreeSet<NodeId> = state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
+    let down = |node: &Node| {
+        let message = format!("{} is down, and may have data of volume `{name}`", node.name);
+        let hint = format!(
+            "start it, or remove the data of another host with `--node`; `stack volume forget {name}` gives up the data of a lost host"
+        );
+        Failure::new(ErrorCode::Conflict, message).with_hint(hint)
+    };
+    let is_down = |node: &&Node| node.readiness == Readiness::Down;
+    let needed = state.nodes.values().filter(|node| homes.contains(&node.id) && is_meant(node.id)).chain(only);
+    if let Some(node) = needed.into_iter().find(is_down) {
+        return Err(down(node));
+    }
+    // All are asked before anything is removed.
+    let mut found = Vec::new();
+    for (node, answer) in ask_all(context, &state, Some(&name)).await {
+        if !is_meant(node.id) {
+            continue;
+        }
+        for volume in answer? {
+            if let Some(user) = volume.containers.iter().find(|user| user.needs_volume()) {
+                let message = format!("volume `{name}` is in use by container {} on {}", user.container, node.name);
+                return Err(Failure::new(ErrorCode::Conflict, message).with_hint("remove the container first"));
+            }
+            found.push(node);
+        }
+    }
+    if found.is_empty() && homes.is_empty() {
+        return Err(unknown(&name));
+    }
+    let path = routes::fill(routes::HOST_VOLUME_REMOVE.path, &[&name]);
+    let removals = found.iter().map(|node| async {
+        let removed: Result<HostVolumeView, Failure> =
+            hosts::call(context, node, (http::Method::DELETE, &path), REMOVE).await;
+        removed.map(|volume| RemovedVolumeView { node: node.name.clone(), freed_bytes: volume.size_bytes })
+    });
+    let removed = join_all(removals).await.into_iter().collect::<Result<Vec<_>, _>>()?;
+    // Nothing is left there: a task may start elsewhere.
+    for node in homes.iter().copied().filter(|node| is_meant(*node)) {
+        let command = match state.controllers_know(MOVES_VOLUMES) {
+            true => Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } },
+            false if homes.len() == 1 => Command::ForgetVolume { name: name.clone() },
+            false => break,
+        };
+        context.propose(command).await?;
+    }
+    Ok(removed)
+}

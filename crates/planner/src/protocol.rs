@@ -1,0 +1,159 @@
+//! Pure. Which controllers can read a command. A controller stops at a log entry that it cannot parse, so the store checks every
+//! proposal against the oldest controller.
+
+use stack_model::node::{
+    CHANGES_ROLES, COPIES_BLOCKS, EDITS, FORGETS_VOLUMES, KEEPS_IMAGES, MOVES_VOLUMES, PREPARES, READS_BACKUPS,
+    REPORTS_VOLUMES, RESTARTS, RUNS_JOBS, SHIPS_FILES, SWARM_OPTIONS,
+};
+use stack_model::{Availability, Node, StackSpec};
+
+use crate::command::{Change, Command};
+use crate::moves::VolumeChange;
+use crate::state::State;
+
+/// The lowest [`stack_model::NodeDescription::protocol`] that supports a feature.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct MinProtocol {
+    pub version: u32,
+    /// Completes "does not support" in a message.
+    pub feature: &'static str,
+}
+
+/// Every release supports it.
+const ANY: MinProtocol = needs(0, "");
+
+pub const RELATIVE_MOUNTS: MinProtocol = needs(SHIPS_FILES, "relative mounts");
+
+const fn needs(version: u32, feature: &'static str) -> MinProtocol {
+    MinProtocol { version, feature }
+}
+
+fn highest(requirements: impl IntoIterator<Item = MinProtocol>) -> MinProtocol {
+    requirements.into_iter().max().unwrap_or(ANY)
+}
+
+impl Command {
+    /// What every controller needs before this command may enter the log. The patterns name all fields, so that a new field does not
+    /// compile until it is classified here.
+    #[must_use]
+    pub fn min_protocol(&self) -> MinProtocol {
+        match self {
+            Self::Initialize { identity: _ }
+            | Self::RotateToken { role: _, token: _ }
+            | Self::RemoveStack { stack: _ }
+            | Self::Scale { replicas: _ }
+            | Self::AddNode { id: _, role: _, address: _, description: _, raft_id: _ }
+            | Self::DescribeNode { id: _, address: _, description: _ }
+            | Self::SetReadiness { nodes: _ }
+            | Self::RemoveNode { id: _, force: _ }
+            | Self::AcknowledgeNetworks { node: _, revision: _ }
+            | Self::DeclareGuests { node: _, said: _, guests: _ }
+            | Self::PutNetwork { name: _, spec: _ }
+            | Self::RemoveNetwork { name: _ }
+            | Self::CreateFile { kind: _, name: _, labels: _, id: _, content: _ }
+            | Self::RemoveFile { kind: _, name: _ }
+            | Self::SetRegistryCredential { registry: _, credential: _ } => ANY,
+            Self::PutStack { spec, expected_revision: _, contents: _ } => for_controllers(spec),
+            Self::EditStack { spec, expected_revision: _, service: _, force: _ } => {
+                for_controllers(spec).max(needs(EDITS, "changing single services"))
+            }
+            Self::Restart { services: _, before: _ } => needs(RESTARTS, "restarting services"),
+            Self::SetStopped { services: _, stopped: _ } => needs(RUNS_JOBS, "stopping and starting services"),
+            Self::UpdateNode { id: _, availability, labels: _, expected_revision } => {
+                if *availability == Some(Availability::Pause) || expected_revision.is_some() {
+                    needs(EDITS, "pausing nodes or comparing their versions")
+                } else {
+                    ANY
+                }
+            }
+            Self::SetRole { id: _, raft_id: _ } => needs(CHANGES_ROLES, "changing roles"),
+            Self::Report { reports } if reports.iter().any(|report| report.inventory.is_some()) => {
+                needs(REPORTS_VOLUMES, "volume inventories")
+            }
+            Self::Report { reports: _ } => ANY,
+            Self::Reconcile { host: _ } => needs(REPORTS_VOLUMES, "reconciling hosts after a restore"),
+            Self::NoteClusterBackup { node: _, last: _ } => needs(READS_BACKUPS, "recording cluster backups"),
+            Self::ForgetVolume { name: _ } => needs(FORGETS_VOLUMES, "forgetting volumes"),
+            Self::ChangeVolume { name: _, change } => change.min_protocol(),
+            Self::PutManifest { new: _ }
+            | Self::RemoveManifest { repository: _, target: _, sweep: _ }
+            | Self::PruneImages { before: _, all: _ }
+            | Self::PlaceCopies { copies: _ }
+            | Self::LendImages { node: _, images: _, until: _ }
+            | Self::ReportCopies { node: _, present: _ } => needs(KEEPS_IMAGES, "storing images in the cluster"),
+            Self::SetRegistryToken { name: _, token: _ } => needs(KEEPS_IMAGES, "registry tokens"),
+            Self::SetTrust { name: _, rule: _ } => needs(KEEPS_IMAGES, "verifying image signatures"),
+            Self::LabelFile { kind: _, name: _, labels: _, expected_revision: _ } => {
+                needs(EDITS, "changing the labels of secrets and configs")
+            }
+            Self::Commit { plan } => highest(plan.changes.iter().map(Change::min_protocol)),
+        }
+    }
+}
+
+impl Change {
+    fn min_protocol(&self) -> MinProtocol {
+        const HELD_TASKS: MinProtocol = needs(PREPARES, "pulling an image before the previous task stops");
+        match self {
+            Self::StartTask { start } | Self::ReplaceLostTask { start, .. } if start.held => HELD_TASKS,
+            Self::LaunchTask { .. } => HELD_TASKS,
+            Self::StopWaitingForHosts { .. } => needs(REPORTS_VOLUMES, "reconciling hosts after a restore"),
+            Self::StartTask { .. }
+            | Self::ReplaceLostTask { .. }
+            | Self::StopTask { .. }
+            | Self::ReleaseTask { .. }
+            | Self::ForgetTask { .. }
+            | Self::OpenGate { .. }
+            | Self::SetUpdate { .. }
+            | Self::RollBack { .. }
+            | Self::SetUnplaced { .. }
+            | Self::ForgetService { .. }
+            | Self::ForgetStack { .. } => ANY,
+        }
+    }
+}
+
+impl VolumeChange {
+    const fn min_protocol(&self) -> MinProtocol {
+        match self {
+            Self::BackUp(last) if last.succeeded.is_some() => {
+                needs(READS_BACKUPS, "recording the last successful backup")
+            }
+            Self::BackUp(_) => needs(MOVES_VOLUMES, "volume backups"),
+            Self::Settle { .. }
+            | Self::Remove { .. }
+            | Self::Move { .. }
+            | Self::Arrive { .. }
+            | Self::Abandon { .. }
+            | Self::Clean { .. } => needs(MOVES_VOLUMES, "moving volumes between hosts"),
+            Self::MoveWithPreCopy { .. } | Self::PreCopied { .. } => needs(COPIES_BLOCKS, "pre-copying volumes"),
+            Self::Promote { .. } | Self::Promoted { .. } | Self::SetAside { .. } | Self::Standby { .. } => {
+                needs(COPIES_BLOCKS, "standby copies")
+            }
+        }
+    }
+}
+
+fn for_controllers(spec: &StackSpec) -> MinProtocol {
+    let services = || spec.services.values();
+    let jobs = services().any(|service| service.mode.is_job()).then_some(needs(RUNS_JOBS, "jobs"));
+    let has_platforms = services().any(|service| !service.placement.platforms.is_empty());
+    let platforms = has_platforms.then_some(needs(SWARM_OPTIONS, "placement by platform"));
+    highest([jobs, platforms, Some(for_nodes(spec))].into_iter().flatten())
+}
+
+/// What workers need, too: any of them may get a task of the stack.
+#[must_use]
+pub fn for_nodes(spec: &StackSpec) -> MinProtocol {
+    let mounts = spec.relative_mounts().next().map(|_| RELATIVE_MOUNTS);
+    highest(spec.volumes.values().map(|volume| needs(volume.protocol(), "these volume settings")).chain(mounts))
+}
+
+impl State {
+    /// A controller that lacks a feature.
+    #[must_use]
+    pub fn outdated_controller(&self, required: MinProtocol) -> Option<&Node> {
+        let mut controllers = self.controllers.keys().filter_map(|id| self.nodes.get(id));
+        controllers.find(|node| node.description.protocol < required.version)
+    }
+}

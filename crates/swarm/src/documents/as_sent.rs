@@ -1,0 +1,80 @@
+//! Pure. Values of a service that the cluster stores in a normal form, and that clients expect back as they sent them. Tools that
+//! compare would see a change at each run, and `--constraint-rm` matches by text.
+//!
+//! They are kept in a hidden label, which controllers of earlier releases can store too. A value is shown only while its normal form
+//! is still the one in force.
+
+use std::collections::BTreeMap;
+
+use serde_json::Value;
+
+use super::describe;
+use super::types::{ServiceSpec, Words};
+
+/// A JSON object: the values by their JSON pointers.
+pub const LABEL: &str = "stack.docker.as-sent";
+
+/// What the cluster makes of the value at a pointer. Null: it is left out. `None`: it has no other form.
+fn normal_form(pointer: &str, sent: &Value) -> Option<Value> {
+    Some(match pointer.split('/').skip(1).collect::<Vec<_>>().as_slice() {
+        // A counter of the client. Only its changes have an effect.
+        ["TaskTemplate", "ForceUpdate"] => 0.into(),
+        [_, "RestartPolicy", "Window"] if *sent == 0 => Value::Null,
+        [.., "Delay" | "Monitor" | "Window" | "StopGracePeriod" | "NanoCPUs"]
+        | [.., "Healthcheck", "Interval" | "Timeout" | "StartPeriod" | "StartInterval"] => {
+            sent.as_u64()?.checked_next_multiple_of(1_000_000)?.into()
+        }
+        [_, "MaxFailureRatio"] => ((sent.as_f64()? * 1000.0).round() / 1000.0).into(),
+        ["TaskTemplate", "Placement", "Constraints", _] => describe::constraint(&sent.as_str()?.parse().ok()?).into(),
+        [.., "Spread", "SpreadDescriptor"] => stack_model::constraint::normalize_attribute(sent.as_str()?).into(),
+        [_, "ContainerSpec", "Configs", _, "File", "Name"] => {
+            format!("/{}", sent.as_str().filter(|name| !name.starts_with('/'))?).into()
+        }
+        [_, "ContainerSpec", "Secrets", _, "File", "Name"] => sent.as_str()?.strip_prefix(describe::SECRETS)?.into(),
+        _ => return None,
+    })
+}
+
+fn collect(pointer: &str, value: Value, found: &mut serde_json::Map<String, Value>) {
+    match value {
+        Value::Object(members) => {
+            members.into_iter().for_each(|(key, value)| collect(&format!("{pointer}/{key}"), value, found))
+        }
+        Value::Array(items) => {
+            items.into_iter().enumerate().for_each(|(at, value)| collect(&format!("{pointer}/{at}"), value, found))
+        }
+        _ if normal_form(pointer, &value).is_some_and(|normal| normal != value) => {
+            found.insert(pointer.to_owned(), value);
+        }
+        _ => {}
+    }
+}
+
+/// Notes them in the labels of the stored service.
+pub fn record(sent: &ServiceSpec, labels: &mut Words) {
+    let mut found = serde_json::Map::new();
+    collect("", serde_json::to_value(sent).unwrap_or_default(), &mut found);
+    labels.remove(LABEL);
+    if !found.is_empty() {
+        labels.insert(LABEL.to_owned(), Value::Object(found).to_string());
+    }
+}
+
+/// The document with the noted values; `None`: there are none.
+pub fn restore(normal: &ServiceSpec, labels: &Words) -> Option<ServiceSpec> {
+    let noted: BTreeMap<String, Value> = serde_json::from_str(labels.get(LABEL)?).ok()?;
+    let mut document = serde_json::to_value(normal).ok()?;
+    for (pointer, sent) in noted {
+        if normal_form(&pointer, &sent).as_ref() != Some(document.pointer(&pointer).unwrap_or(&Value::Null)) {
+            continue;
+        }
+        if let Some(value) = document.pointer_mut(&pointer) {
+            *value = sent;
+        } else if let Some((parent, key)) = pointer.rsplit_once('/')
+            && let Some(Value::Object(members)) = document.pointer_mut(parent)
+        {
+            members.insert(key.to_owned(), sent);
+        }
+    }
+    serde_json::from_value(document).ok()
+}

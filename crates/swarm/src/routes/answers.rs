@@ -1,0 +1,48 @@
+//! The last answers: most clients ask the same every few seconds, and little has changed.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use axum::http::{Uri, header};
+use axum::response::{IntoResponse as _, Response};
+use serde::Serialize;
+use stack_model::ServiceKey;
+use stack_planner::{Service, State};
+
+use crate::documents::listing::Listing;
+use stack_docker_api::ApiError;
+
+/// The number of kept answers.
+const MOST: usize = 8;
+/// Their size together.
+const MOST_BYTES: usize = 32 << 20;
+
+/// Listings by the address of their request, the last used one last.
+#[derive(Clone, Default)]
+pub struct Answers(Arc<Mutex<VecDeque<Kept>>>);
+
+type Kept = (Uri, Arc<Listing>);
+
+impl Answers {
+    /// The documents of all services. For one address, `documents` depends on the state alone.
+    pub fn answer<'a, T: Serialize>(
+        &self,
+        state: &'a Arc<State>,
+        address: Uri,
+        documents: impl Fn(&'a ServiceKey, &'a Service) -> Vec<T>,
+    ) -> Result<Response, ApiError> {
+        let kept = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let former = kept().iter().find(|(of, _)| *of == address).map(|(_, listing)| Arc::clone(listing));
+        let listing = match former {
+            Some(former) if former.is_of(state) => former,
+            former => Arc::new(Listing::new(state, former.as_deref(), documents).map_err(|_| ApiError::Interrupted)?),
+        };
+        let (body, mut kept) = (listing.body.clone(), kept());
+        kept.retain(|(of, _)| *of != address);
+        kept.push_back((address, listing));
+        while kept.len() > MOST || kept.iter().map(|(_, listing)| listing.body.len()).sum::<usize>() > MOST_BYTES {
+            kept.pop_front();
+        }
+        Ok(([(header::CONTENT_TYPE, "application/json")], body).into_response())
+    }
+}

@@ -1,0 +1,220 @@
+//! `/swarm`: membership of this host, and the tokens of the cluster.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::StatusCode;
+use bytes::Bytes;
+use ipnet::Ipv4Net;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use stack_api::{DEFAULT_PORT, routes};
+use stack_model::address_pools::AddressPools;
+
+use super::{Client, Manager};
+use crate::Refused;
+use crate::Swarm;
+use crate::cluster_error;
+use crate::documents::cluster::{document, other_setting};
+use stack_api::bodies::{InitRequest, JoinClusterRequest};
+use stack_api::recovery::LeaveRequest;
+use stack_controller::service::{Actor, cluster};
+use stack_docker_api::ApiError;
+use stack_docker_api::decode::{Parameters, json};
+use stack_docker_api::{Cluster as _, ClusterError, Part};
+
+const DOCKER_PORT: u16 = 2377;
+const DOCKER_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8);
+const DOCKER_SUBNET_SIZE: u8 = 24;
+
+/// `GET /swarm`.
+pub async fn inspect(
+    State(swarm): State<Swarm>,
+    Client(actor): Client,
+    Manager(snapshot): Manager,
+) -> Result<Json<Value>, ApiError> {
+    if actor == (Actor::DockerSocket { read_only: true }) {
+        return Ok(Json(document(&snapshot.state)));
+    }
+    let tokens = cluster::tokens(&*swarm.begin(&actor, routes::TOKENS).await?).await.map_err(cluster_error)?;
+    let mut document = document(&snapshot.state);
+    document["JoinTokens"] = json!({"Worker": tokens.worker, "Manager": tokens.controller});
+    Ok(Json(document))
+}
+
+/// The body of `init` and `join`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Joining {
+    listen_addr: String,
+    advertise_addr: String,
+    data_path_addr: String,
+    data_path_port: u64,
+    default_addr_pool: Vec<String>,
+    subnet_size: u8,
+    availability: String,
+    remote_addrs: Vec<String>,
+    join_token: String,
+    auto_lock_managers: bool,
+    force_new_cluster: bool,
+    spec: BTreeMap<String, Value>,
+}
+
+impl Joining {
+    /// `None`: as configured. Clients send `0.0.0.0:2377` when the user said nothing.
+    fn listen(&self) -> Result<Option<SocketAddr>, Refused> {
+        let default = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
+        Ok(socket_address("ListenAddr", &self.listen_addr)?.filter(|address| *address != default))
+    }
+
+    /// If only one of pools and size is given, the other has Docker's default. Docker's CLI always sends a size.
+    fn address_pools(&self) -> Result<Option<AddressPools>, Refused> {
+        let subnet_size = if self.subnet_size == 0 { DOCKER_SUBNET_SIZE } else { self.subnet_size };
+        if self.default_addr_pool.is_empty() {
+            return Ok(
+                (subnet_size != DOCKER_SUBNET_SIZE).then(|| AddressPools { pools: vec![DOCKER_POOL], subnet_size })
+            );
+        }
+        let pools = self.default_addr_pool.iter().map(|text| {
+            let wrong = |_| Refused::of("DefaultAddrPool", format_args!("expected an IPv4 subnet, not `{text}`"));
+            text.trim().parse().map(|pool: Ipv4Net| pool.trunc()).map_err(wrong)
+        });
+        Ok(Some(AddressPools { pools: pools.collect::<Result<_, _>>()?, subnet_size }))
+    }
+
+    /// Refuses settings that would have no effect.
+    fn check(&self) -> Result<(), Refused> {
+        let data_path = host_and_port(&self.data_path_addr).0;
+        let is_separate = !data_path.is_empty() && data_path != host_and_port(&self.advertise_addr).0;
+        let refusals = [
+            (is_separate, "DataPathAddr", "overlay networks use the advertised address"),
+            (![0, 4789, 4792].contains(&self.data_path_port), "DataPathPort", "overlay networks use port 4792"),
+            (!["", "active"].contains(&self.availability.as_str()), "Availability", "use `docker node update`"),
+            (self.auto_lock_managers, "AutoLockManagers", "encrypt the disks of the controllers"),
+            (self.force_new_cluster, "ForceNewCluster", "use `stack cluster recover`"),
+        ];
+        match refusals.into_iter().find(|(is_given, ..)| *is_given) {
+            Some((_, field, remedy)) => Err(Refused::NotSupported(format!("{field} is not supported: {remedy}"))),
+            None => check_settings(&self.spec, &document(&stack_planner::State::default())),
+        }
+    }
+}
+
+fn check_settings(wanted: &BTreeMap<String, Value>, present: &Value) -> Result<(), Refused> {
+    other_setting(&json!(wanted), &present["Spec"]).map_or(Ok(()), |name| {
+        Err(Refused::NotSupported(format!(
+            "Spec{name} cannot be changed here: settings of the cluster are in stackd.toml"
+        )))
+    })
+}
+
+/// An address or name, and its port. Clients add Docker's port to an address without one: it counts as none.
+fn host_and_port(text: &str) -> (&str, Option<u16>) {
+    let split = text.rsplit_once(':').filter(|_| text.parse::<IpAddr>().is_err());
+    let (host, port) = split.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((text, DOCKER_PORT));
+    (host.trim_matches(['[', ']']), Some(port).filter(|port| *port != DOCKER_PORT))
+}
+
+async fn alone(swarm: &Swarm) -> Result<(), ApiError> {
+    if swarm.part().await == Part::None {
+        return Ok(());
+    }
+    let text =
+        "This node is already part of a swarm. Use \"docker swarm leave\" to leave this swarm and join another one.";
+    Err(Refused::Membership(text.to_owned()).into())
+}
+
+/// An address, or the IPv4 address of an interface. Port 0 leaves the choice to the swarm.
+fn socket_address(field: &str, text: &str) -> Result<Option<SocketAddr>, Refused> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let (host, port) = host_and_port(text);
+    let host = if host.is_empty() && field == "ListenAddr" { "0.0.0.0" } else { host };
+    let of_interface = || {
+        let mut entries = nix::ifaddrs::getifaddrs().ok()?.filter(|entry| entry.interface_name == host);
+        entries.find_map(|entry| Some(IpAddr::V4(entry.address?.as_sockaddr_in()?.ip())))
+    };
+    let wrong = || Refused::of(field, format_args!("expected an address or an interface, not `{text}`"));
+    Ok(Some(SocketAddr::new(host.parse().ok().or_else(of_interface).ok_or_else(wrong)?, port.unwrap_or(0))))
+}
+
+/// `POST /swarm/init`.
+pub async fn init(State(swarm): State<Swarm>, body: Bytes) -> Result<Json<String>, ApiError> {
+    let wanted: Joining = json::read(&body)?;
+    alone(&swarm).await?;
+    wanted.check()?;
+    let advertise = socket_address("AdvertiseAddr", &wanted.advertise_addr)?;
+    let request = InitRequest {
+        advertise,
+        encrypt_networks: false,
+        listen: wanted.listen()?,
+        address_pools: wanted.address_pools()?,
+    };
+    Ok(Json(swarm.host.init(request).await.map_err(cluster_error)?.node.to_string()))
+}
+
+/// `POST /swarm/join`.
+pub async fn join(State(swarm): State<Swarm>, body: Bytes) -> Result<StatusCode, ApiError> {
+    let wanted: Joining = json::read(&body)?;
+    alone(&swarm).await?;
+    wanted.check()?;
+    let mut controllers = Vec::new();
+    for text in &wanted.remote_addrs {
+        let (host, port) = host_and_port(text);
+        let found = tokio::net::lookup_host((host, port.unwrap_or(DEFAULT_PORT))).await;
+        controllers.extend(found.map_err(|error| Refused::of("RemoteAddrs", format_args!("`{text}`: {error}")))?);
+    }
+    if controllers.is_empty() {
+        return Err(Refused::of("RemoteAddrs", "the address of a manager is missing").into());
+    }
+    let advertise = socket_address("AdvertiseAddr", &wanted.advertise_addr)?;
+    let listen = wanted.listen()?;
+    let request = JoinClusterRequest { token: wanted.join_token, controllers, advertise, listen };
+    swarm.host.join(request).await.map_err(cluster_error)?;
+    Ok(StatusCode::OK)
+}
+
+/// `POST /swarm/leave`.
+pub async fn leave(State(swarm): State<Swarm>, parameters: Parameters) -> Result<StatusCode, ApiError> {
+    if swarm.part().await == Part::None {
+        return Err(Refused::Membership("This node is not part of a swarm".to_owned()).into());
+    }
+    match swarm.host.leave(LeaveRequest { force: parameters.flag("force") }).await.map_err(cluster_error) {
+        Err(ClusterError::Conflict(text)) => Err(Refused::Membership(text).into()),
+        left => Ok(left.map(|()| StatusCode::OK)?),
+    }
+}
+
+/// `POST /swarm/update`: new tokens. Everything else is a setting of the daemons.
+pub async fn update(
+    State(swarm): State<Swarm>,
+    Client(actor): Client,
+    Manager(snapshot): Manager,
+    parameters: Parameters,
+    body: Bytes,
+) -> Result<StatusCode, ApiError> {
+    let wanted = json::read(&body)?;
+    let present = document(&snapshot.state);
+    super::in_sequence(&parameters, present["Version"]["Index"].as_u64().unwrap_or_default())?;
+    check_settings(&wanted, &present)?;
+    for (flag, role) in [("rotateWorkerToken", "worker"), ("rotateManagerToken", "controller")] {
+        if parameters.flag(flag) {
+            let request = swarm.begin(&actor, routes::ROTATE_TOKEN).await?;
+            cluster::rotate(&request, role.to_owned()).await.map_err(cluster_error)?;
+        }
+    }
+    Ok(StatusCode::OK)
+}
+
+/// `GET /swarm/unlockkey`.
+pub async fn unlock_key(_: Manager) -> Json<Value> {
+    Json(json!({"UnlockKey": ""}))
+}
+
+/// `POST /swarm/unlock`.
+pub async fn unlock(_: Manager) -> Result<StatusCode, ApiError> {
+    Err(Refused::Conflict("swarm is not locked".to_owned()).into())
+}

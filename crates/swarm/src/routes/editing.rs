@@ -1,0 +1,35 @@
+//! Changes of single services.
+
+use std::time::Duration;
+
+use stack_api::routes;
+use stack_controller::service::changes::{ServiceUpdate, update_service};
+use stack_controller::service::{Actor, Deadline};
+use stack_docker_api::{ApiError, ClusterError};
+use stack_model::{RegistryCredential, ServiceName, StackName, StackSpec};
+use stack_planner::State;
+
+use crate::documents::accept;
+use crate::{Refused, Swarm, cluster_error};
+
+/// Includes the resolution of images at their registries.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// See [`update_service`].
+pub async fn edit(
+    swarm: &Swarm,
+    actor: &Actor,
+    (stack, service): (&StackName, Option<&ServiceName>),
+    login: Option<(&str, RegistryCredential)>,
+    change: impl Fn(&State, &mut StackSpec) -> Result<bool, Refused>,
+) -> Result<(), ApiError> {
+    let request = swarm.begin(actor, routes::EDIT_STACK).await?;
+    let update = ServiceUpdate { stack, service, login, deadline: Deadline::after(TIMEOUT) };
+    let change = |state: &State, spec: &mut StackSpec| change(state, spec).inspect(|_| accept::forget_unused(spec));
+    match update_service(&request, update, change).await.map_err(cluster_error) {
+        Ok(changed) => Ok(changed.map(drop)?),
+        // Docker's status for a conflict is 409 for services, and 403 for other objects.
+        Err(ClusterError::Conflict(text)) => Err(Refused::Conflict(text).into()),
+        Err(error) => Err(error.into()),
+    }
+}

@@ -1,0 +1,69 @@
+//! The last events of the scope `swarm`. They are made once for all clients.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures::StreamExt as _;
+use futures::stream::BoxStream;
+use stack_docker_api::ClusterEvents;
+use stack_planner::State;
+use tokio::sync::broadcast;
+
+use crate::documents::{cluster, happenings};
+use stack_docker_api::encode::event::Message;
+
+/// The number of kept events.
+const KEPT: usize = 1024;
+/// A client may lag behind by this number of changes.
+const LAG: usize = 256;
+
+#[derive(Clone)]
+pub struct Journal {
+    past: Arc<Mutex<VecDeque<Message>>>,
+    coming: broadcast::Sender<Arc<[Message]>>,
+}
+
+impl Journal {
+    /// Follows the states until their stream ends.
+    pub fn follow(mut states: BoxStream<'static, Arc<State>>) -> Self {
+        let journal = Self { past: Arc::default(), coming: broadcast::Sender::new(LAG) };
+        let writer = journal.clone();
+        tokio::spawn(async move {
+            let Some(mut before) = states.next().await else { return };
+            while let Some(after) = states.next().await {
+                if after.identity.is_some() && !cluster::is_same(&before, &after) {
+                    before = after;
+                    continue;
+                }
+                // A controller that starts again repeats its log.
+                if after.revision <= before.revision {
+                    continue;
+                }
+                // The state that a controller finds at its start is no news.
+                if before.revision > 0 {
+                    writer.add(happenings::messages(&before, &after));
+                }
+                before = after;
+            }
+        });
+        journal
+    }
+
+    fn add(&self, messages: Vec<Message>) {
+        if messages.is_empty() {
+            return;
+        }
+        let mut past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
+        past.extend(messages.iter().cloned());
+        let surplus = past.len().saturating_sub(KEPT);
+        past.drain(..surplus);
+        // Mostly there is no listener.
+        let _ = self.coming.send(messages.into());
+    }
+
+    /// The events since a time in nanoseconds, and all later ones without a gap.
+    pub fn since(&self, time: u64) -> ClusterEvents {
+        let past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
+        (past.iter().filter(|message| message.time() >= time).cloned().collect(), self.coming.subscribe())
+    }
+}

@@ -1,0 +1,183 @@
+//! `/services`.
+
+use axum::Json;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
+use base64::Engine as _;
+use bytes::Bytes;
+use serde::Deserialize;
+use serde_json::{Value, json};
+use stack_model::node::SWARM_OPTIONS;
+use stack_model::{RegistryCredential, ServiceKey, StackName, StackSpec};
+use stack_planner::state::State as ClusterState;
+
+use super::editing::edit;
+use super::{Client, Manager, in_sequence};
+use crate::Refused;
+use crate::Swarm;
+use crate::documents::names::{NAMESPACE, OWN_NAME, place, service_name};
+use crate::documents::services::{Document, document, find, lister, named, version};
+use crate::documents::types::ServiceSpec;
+use crate::documents::{accept, former};
+use stack_docker_api::ApiError;
+use stack_docker_api::Name;
+use stack_docker_api::decode::{Parameters, json};
+
+/// `GET /services`.
+pub async fn list(
+    State(swarm): State<Swarm>,
+    Manager(snapshot): Manager,
+    address: Uri,
+    parameters: Parameters,
+) -> Result<Response, ApiError> {
+    let (filters, status) = (parameters.filters()?, parameters.flag("status"));
+    swarm.answers.answer(&snapshot.state, address, lister(&snapshot.state, &filters, status)?)
+}
+
+/// `GET /services/{id}`.
+pub async fn inspect(
+    Manager(snapshot): Manager,
+    Name(name): Name,
+    parameters: Parameters,
+) -> Result<Json<Document>, ApiError> {
+    let (key, service) = find(&snapshot.state, &name)?;
+    let mut document = document(&snapshot.state, key, service, false);
+    if parameters.flag("insertDefaults") && document.spec.rollback_config.is_none() {
+        document.spec.rollback_config = document.spec.update_config.clone().map(|mut config| {
+            "pause".clone_into(&mut config.failure_action);
+            config
+        });
+    }
+    Ok(Json(document))
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Login {
+    username: String,
+    password: String,
+}
+
+/// The login that a client sends with `--with-registry-auth`, for the hosts that pull the image.
+fn registry_login<'a>(headers: &HeaderMap, spec: &'a ServiceSpec) -> Option<(&'a str, RegistryCredential)> {
+    let text = headers.get("x-registry-auth")?.to_str().ok()?;
+    let lenient = base64::engine::GeneralPurposeConfig::new()
+        .with_decode_padding_mode(base64::engine::DecodePaddingMode::Indifferent);
+    let bytes = base64::engine::GeneralPurpose::new(&base64::alphabet::URL_SAFE, lenient).decode(text).ok()?;
+    let Login { username, password } = json::read(&bytes).ok()?;
+    let registry = stack_model::registry_of(&spec.task_template.container_spec.as_ref()?.image);
+    (!username.is_empty() && !password.is_empty()).then_some((registry, RegistryCredential { username, password }))
+}
+
+/// `POST /services/create`.
+pub async fn create(
+    State(swarm): State<Swarm>,
+    Client(actor): Client,
+    Manager(snapshot): Manager,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<(StatusCode, Json<Value>), ApiError> {
+    let mut wanted: ServiceSpec = json::read(&body)?;
+    move_networks(&mut wanted);
+    let warnings = drop_unknown_platforms(&snapshot.state, &mut wanted);
+    let state = &snapshot.state;
+    if wanted.name.is_empty() {
+        wanted.name = stack_docker_api::names::drawn(rand::random(), true);
+    }
+    let namespace = wanted.labels.get(NAMESPACE).map(String::as_str);
+    if let Some(Err(error)) = namespace.map(str::parse::<StackName>) {
+        return Err(Refused::of(NAMESPACE, error).into());
+    }
+    let invalid = || Refused::Invalid(format!("the name {:?} must be valid as a DNS name component", wanted.name));
+    let is_taken = |stack: &StackName| state.stacks.get(stack).is_some_and(|stack| !stack.removing);
+    let place = place(&wanted.name, namespace, is_taken).ok_or_else(invalid)?;
+    let change = |state: &ClusterState, spec: &mut StackSpec| {
+        if spec.services.contains_key(&place.key.service) || named(state, &wanted.name).is_some() {
+            return Err(Refused::Exists { kind: "service", name: wanted.name.clone() });
+        }
+        accept::put(state, spec, &place.key.service, &wanted)?;
+        if let Some(service) = spec.services.get_mut(&place.key.service).filter(|_| !place.marks.is_empty()) {
+            service.labels.extend(place.marks.clone());
+            service.container.labels.insert(OWN_NAME.to_owned(), wanted.name.clone());
+        }
+        Ok(false)
+    };
+    let login = registry_login(&headers, &wanted);
+    edit(&swarm, &actor, (&place.key.stack, Some(&place.key.service)), login, change).await?;
+    Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": warnings}))))
+}
+
+/// Docker's CLI sends platforms with every image of a registry, so a refusal would stop all deploys during an upgrade.
+fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<[&'static str; 1]> {
+    let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_know(SWARM_OPTIONS))?;
+    let warning = "Placement.Platforms is ignored: update `stackd` on all controllers first";
+    (!std::mem::take(&mut placement.platforms).is_empty()).then_some([warning])
+}
+
+/// Old clients name the networks beside the template of the tasks.
+fn move_networks(spec: &mut ServiceSpec) {
+    let networks = std::mem::take(&mut spec.networks);
+    if spec.task_template.networks.is_empty() {
+        spec.task_template.networks = networks;
+    }
+}
+
+/// `POST /services/{id}/update`.
+pub async fn update(
+    State(swarm): State<Swarm>,
+    Client(actor): Client,
+    Manager(snapshot): Manager,
+    Name(name): Name,
+    parameters: Parameters,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Json<Value>, ApiError> {
+    let (key, service) = find(&snapshot.state, &name)?;
+    in_sequence(&parameters, version(service))?;
+    let mut wanted: ServiceSpec = json::read(&body)?;
+    move_networks(&mut wanted);
+    let warnings = drop_unknown_platforms(&snapshot.state, &mut wanted);
+    let rolls_back = match parameters.text("rollback").unwrap_or_default() {
+        "" | "none" => false,
+        "previous" => true,
+        other => return Err(Refused::of("rollback", format_args!("expected `previous`, not `{other}`")).into()),
+    };
+    if !rolls_back && wanted.name != service_name(key, &service.spec.labels) {
+        return Err(Refused::NotSupported("renaming services is not supported".to_owned()).into());
+    }
+    let change = |state: &ClusterState, spec: &mut StackSpec| {
+        is_still(state, key, version(service))?;
+        if rolls_back {
+            former::roll_back(state, spec, key).map(|()| false)
+        } else {
+            accept::put(state, spec, &key.service, &wanted)
+        }
+    };
+    let login = registry_login(&headers, &wanted).filter(|_| !rolls_back);
+    edit(&swarm, &actor, (&key.stack, Some(&key.service)), login, change).await?;
+    Ok(Json(json!({"Warnings": warnings})))
+}
+
+/// Refuses a change if another one of the same service came first.
+fn is_still(state: &ClusterState, key: &ServiceKey, based_on: u64) -> Result<(), Refused> {
+    let present = state.services.get(key).filter(|present| !present.removing && version(present) == based_on);
+    present.map(drop).ok_or(Refused::OutOfSequence)
+}
+
+/// `DELETE /services/{id}`.
+pub async fn remove(
+    State(swarm): State<Swarm>,
+    Client(actor): Client,
+    Manager(snapshot): Manager,
+    Name(name): Name,
+) -> Result<StatusCode, ApiError> {
+    let (key, _) = find(&snapshot.state, &name)?;
+    swarm.departed.note(&snapshot.state, &key.stack);
+    edit(&swarm, &actor, (&key.stack, Some(&key.service)), None, |_, spec| {
+        spec.services.remove(&key.service);
+        Ok(false)
+    })
+    .await?;
+    Ok(StatusCode::OK)
+}
