@@ -9,7 +9,7 @@ use crate::error::{Error, was_there};
 use crate::message::{self, Message, at, attributes, family, find, flag, number, octets};
 use crate::socket::Socket;
 
-/// The subsystem, and its messages.
+/// Message types, with the subsystem in the high byte.
 const GET: u16 = 0x0101;
 const DELETE: u16 = 0x0102;
 /// The length of `struct nfgenmsg`: family, version, resource.
@@ -23,40 +23,38 @@ const PROTOCOL_STATE: u16 = 4;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
 const FILTER: u16 = 25;
-/// Attributes of one of its two directions.
+/// Attributes of a tuple (one direction of a connection).
 const ADDRESSES: u16 = 1;
 const PROTOCOL: u16 = 2;
-/// The source of IPv4 and IPv6, then the destination.
+/// The source attributes for IPv4 and IPv6, followed by the destination attributes.
 const SOURCES: [u16; 2] = [1, 3];
 const DESTINATIONS: [u16; 2] = [2, 4];
-/// Attributes of its protocol.
+/// Attributes of a tuple's protocol.
 const NUMBER: u16 = 1;
 const SOURCE_PORT: u16 = 2;
 const DESTINATION_PORT: u16 = 3;
-/// Attributes of the protocol's state: that of TCP, and there the state itself.
+/// Attributes of the protocol info: the TCP block, and the state within it.
 const TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const TIME_WAIT: u8 = 7;
 const CLOSED: u8 = 8;
 const UDP: u8 = 17;
-/// The destination is translated (`IPS_DST_NAT`).
+/// The connection has DNAT (`IPS_DST_NAT`).
 const TRANSLATED: u32 = 1 << 5;
-/// What a filter compares: its attributes, one for each direction, and the bits of the kernel's `nf_internals.h`.
+/// Filter attributes, one per direction, and the field bits from the kernel's `nf_internals.h`.
 const FILTER_ASKED: u16 = 1;
 const FILTER_ANSWERING: u16 = 2;
 const BY_SOURCE: u32 = 1;
 const BY_PROTOCOL: u32 = 1 << 3;
 
-/// A socket for the tracked connections of a network namespace.
+/// A conntrack socket for one network namespace.
 #[derive(Debug)]
 pub struct Conntrack(Socket);
 
 /// One direction of a connection.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Tuple {
-    /// From here.
     pub source: Option<IpAddr>,
-    /// To there.
     pub destination: Option<IpAddr>,
     /// `None`: the protocol has no ports.
     pub source_port: Option<u16>,
@@ -64,32 +62,31 @@ pub struct Tuple {
     pub destination_port: Option<u16>,
 }
 
-/// A tracked connection.
+/// A conntrack entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Connection {
-    /// As its client sends.
+    /// The original direction.
     pub asked: Tuple,
-    /// As its server answers.
+    /// The reply direction.
     pub answering: Tuple,
-    /// The number of its protocol in the IP header.
+    /// The IP protocol number.
     pub protocol: u8,
-    /// Whether its destination is translated.
+    /// Whether DNAT applies.
     pub is_translated: bool,
-    /// Whether it is a TCP connection that is closed.
+    /// Whether it is a closed TCP connection.
     pub is_closed: bool,
-    /// What names it to the kernel: family, direction of the client, zone and number.
+    /// The following fields identify the entry to the kernel: family, original tuple, zone and id.
     family: u8,
     name: [Option<Vec<u8>>; 3],
 }
 
-/// Which connections are asked for. The kernel lists those alone.
+/// Selects the connections to list. The kernel does the filtering.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Filter {
-    /// All of them.
     All,
-    /// Those of UDP.
+    /// UDP connections.
     Datagrams,
-    /// Those that this address answers.
+    /// Connections whose replies come from this address.
     AnsweredBy(IpAddr),
 }
 
@@ -141,7 +138,7 @@ impl Filter {
     fn requests(self) -> Vec<Message> {
         match self {
             Self::All => vec![Message::new(GET, flag::DUMP, header(0))],
-            // The kernel compares nothing without a family.
+            // The kernel only filters if a family is given.
             Self::Datagrams => [2, 10]
                 .map(|family| {
                     Message::new(GET, flag::DUMP, header(family))
@@ -151,7 +148,7 @@ impl Filter {
                 .into(),
             Self::AnsweredBy(address) => {
                 let request = Message::new(GET, flag::DUMP, header(family(address)));
-                // The kernel takes IPv6 addresses that are equal for different ones.
+                // The kernel's IPv6 address filter is broken: it treats equal addresses as different.
                 let IpAddr::V4(_) = address else { return vec![request] };
                 let answering = |tuple: Message| tuple.nest(ADDRESSES, |all| all.with(SOURCES[0], octets(address)));
                 vec![
@@ -163,7 +160,7 @@ impl Filter {
         }
     }
 
-    /// For kernels that list more than they are asked for.
+    /// Applies the filter in user space, for kernels that ignore it.
     fn has(self, connection: &Connection) -> bool {
         match self {
             Self::All => true,
@@ -174,26 +171,17 @@ impl Filter {
 }
 
 impl Conntrack {
-    /// For the network namespace of the calling thread.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Opens a socket in the calling thread's network namespace.
     pub fn open() -> Result<Self, Error> {
         Socket::open(SockProtocol::NetlinkNetFilter, None).map(Self)
     }
 
-    /// For another network namespace.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Opens a socket in another network namespace.
     pub fn open_in(netns: impl AsFd) -> Result<Self, Error> {
         Socket::open(SockProtocol::NetlinkNetFilter, Some(netns.as_fd())).map(Self)
     }
 
-    /// Tracked connections.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// Lists the connections that match the filter.
     pub fn connections(&self, filter: Filter) -> Result<Vec<Connection>, Error> {
         let mut found = Vec::new();
         for request in filter.requests() {
@@ -202,10 +190,7 @@ impl Conntrack {
         Ok(found)
     }
 
-    /// Forgets a connection, if it is still tracked. Returns whether it was.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Deletes a conntrack entry. Returns whether it existed.
     pub fn forget(&self, connection: &Connection) -> Result<bool, Error> {
         let [asked, zone, id] = &connection.name;
         let request = Message::new(DELETE, 0, header(connection.family))

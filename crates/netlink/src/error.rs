@@ -1,18 +1,18 @@
-//! Refusals of the kernel.
+//! Netlink errors.
 
 use std::fmt;
 use std::io;
 
 use nix::errno::Errno;
 
-/// A request that the kernel refused, or that did not reach it.
+/// A request that the kernel rejected or that could not be sent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Error(Box<Refusal>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Refusal {
     errno: Errno,
-    /// The kernel's own words, if it gave a reason.
+    /// The kernel's extended error message, if any.
     reason: String,
 }
 
@@ -21,13 +21,12 @@ impl Error {
         Self(Box::new(Refusal { errno, reason: reason.into() }))
     }
 
-    /// With the place where it happened.
+    /// Adds the position of the failed request.
     pub(crate) fn at(self, place: String) -> Self {
         let reason = if self.0.reason.is_empty() { place } else { format!("{place}: {}", self.0.reason) };
         Self::new(self.0.errno, reason)
     }
 
-    /// The error number.
     #[must_use]
     pub fn errno(&self) -> Errno {
         self.0.errno
@@ -39,13 +38,13 @@ impl Error {
         matches!(self.errno(), Errno::ENOENT | Errno::ENODEV | Errno::ESRCH | Errno::EADDRNOTAVAIL)
     }
 
-    /// There is an object of this name already.
+    /// An object with this name already exists.
     #[must_use]
     pub fn is_present(&self) -> bool {
         self.errno() == Errno::EEXIST
     }
 
-    /// The kernel was built without it.
+    /// The kernel was built without this feature.
     #[must_use]
     pub fn is_unsupported(&self) -> bool {
         self.errno() == Errno::EOPNOTSUPP
@@ -76,7 +75,7 @@ impl From<io::Error> for Error {
     }
 }
 
-/// That an object did not exist is no error. Returns whether it did.
+/// Treats a missing object as success. Returns whether it existed.
 pub(crate) fn was_there(done: Result<(), Error>) -> Result<bool, Error> {
     match done {
         Ok(()) => Ok(true),

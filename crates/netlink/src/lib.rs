@@ -1,8 +1,8 @@
-//! Netlink: links, addresses, routes and neighbours ([`Rtnetlink`]), nftables ([`nftables`]), connection tracking ([`Conntrack`])
-//! and WireGuard ([`wireguard`]).
+//! Netlink: links, addresses, routes and neighbours ([`Rtnetlink`]), nftables ([`nftables`]), connection tracking
+//! ([`Conntrack`]) and WireGuard ([`wireguard`]).
 //!
-//! The kernel executes a request before the system call returns, so nothing here is asynchronous. A socket belongs to the network
-//! namespace in which it was opened, whatever the namespace of the thread.
+//! The kernel executes a request before the system call returns, so nothing here is asynchronous. A socket stays in the
+//! network namespace in which it was opened, regardless of the calling thread's.
 
 mod conntrack;
 mod error;

@@ -1,5 +1,5 @@
-//! Pure. The format of messages (linux/netlink.h): a header, the protocol's own header, and attributes, which can be nested.
-//! Numbers are in the byte order of the processor, except where a protocol says otherwise.
+//! Pure. The message format (linux/netlink.h): a header, a protocol-specific header, and attributes, which can be
+//! nested. Numbers are in native byte order unless the protocol says otherwise.
 
 use std::net::IpAddr;
 
@@ -7,35 +7,33 @@ use std::net::IpAddr;
 const HEADER: usize = 16;
 /// The length of an attribute's header.
 const ATTRIBUTE: usize = 4;
-/// Marks an attribute that consists of attributes.
+/// Marks a nested attribute.
 const NESTED: u16 = 1 << 15;
-/// The bits of an attribute's type that are flags.
+/// The flag bits of an attribute's type.
 const ATTRIBUTE_FLAGS: u16 = 0b11 << 14;
 
-/// Flags of requests.
+/// Request flags.
 pub mod flag {
-    /// It is a request.
     pub const REQUEST: u16 = 1;
-    /// It is answered in any case.
+    /// Request an acknowledgement even on success.
     pub const ACKNOWLEDGE: u16 = 4;
-    /// All objects are wanted.
+    /// Return all objects.
     pub const DUMP: u16 = 0x300;
-    /// An object that exists is replaced.
+    /// Replace the object if it exists.
     pub const REPLACE: u16 = 0x100;
-    /// It fails if the object exists.
+    /// Fail if the object exists.
     pub const EXCLUSIVE: u16 = 0x200;
-    /// The object is made if it does not exist.
+    /// Create the object if it does not exist.
     pub const CREATE: u16 = 0x400;
-    /// The object is added at the end.
+    /// Add the object at the end.
     pub const APPEND: u16 = 0x800;
 }
 
-/// A request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Message(Vec<u8>);
 
 impl Message {
-    /// One with the protocol's own header.
+    /// Starts a message with the protocol-specific header.
     pub fn new(kind: u16, flags: u16, header: impl AsRef<[u8]>) -> Self {
         let mut bytes = vec![0; 4];
         bytes.extend(kind.to_ne_bytes());
@@ -47,7 +45,7 @@ impl Message {
     /// Adds an attribute.
     pub fn with(mut self, kind: u16, value: impl AsRef<[u8]>) -> Self {
         let value = value.as_ref();
-        // A longer one is refused by the kernel.
+        // The kernel rejects an oversized attribute.
         let length = u16::try_from(ATTRIBUTE + value.len()).unwrap_or(u16::MAX);
         self.0.extend(length.to_ne_bytes());
         self.0.extend(kind.to_ne_bytes());
@@ -62,7 +60,7 @@ impl Message {
         }
     }
 
-    /// Adds an attribute that consists of those that `fill` adds.
+    /// Adds a nested attribute whose children `fill` adds.
     pub fn nest(mut self, kind: u16, fill: impl FnOnce(Self) -> Self) -> Self {
         let start = self.0.len();
         self.0.extend([0; 2]);
@@ -75,14 +73,14 @@ impl Message {
         filled
     }
 
-    /// Adds bytes without a header of their own.
+    /// Adds raw bytes without an attribute header.
     pub fn raw(mut self, bytes: impl AsRef<[u8]>) -> Self {
         self.0.extend(bytes.as_ref());
         self.0.resize(self.0.len().next_multiple_of(4), 0);
         self
     }
 
-    /// Writes it as it is sent, with further flags and the number that answers have.
+    /// Serializes the message with additional flags and a sequence number.
     pub fn write(&self, flags: u16, sequence: u32, into: &mut Vec<u8>) {
         let length = u32::try_from(self.0.len()).unwrap_or(u32::MAX);
         into.extend(length.to_ne_bytes());
@@ -100,7 +98,6 @@ impl zeroize::Zeroize for Message {
     }
 }
 
-/// A message that was received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Received<'a> {
     pub kind: u16,
@@ -109,7 +106,7 @@ pub struct Received<'a> {
     pub body: &'a [u8],
 }
 
-/// The messages of one datagram. What is cut off is left out.
+/// Iterates over the messages in a datagram, ignoring a truncated one.
 pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
     std::iter::from_fn(move || {
         let length = usize::try_from(number(bytes)?).ok()?;
@@ -121,7 +118,7 @@ pub fn messages(mut bytes: &[u8]) -> impl Iterator<Item = Received<'_>> {
     })
 }
 
-/// Attributes with their types. What is cut off is left out.
+/// Iterates over attributes and their types, ignoring a truncated one.
 pub fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let length = usize::from(u16::from_ne_bytes(at(bytes, 0)?));
@@ -137,17 +134,17 @@ pub fn find(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     attributes(bytes).find(|(found, _)| *found == kind).map(|(_, value)| value)
 }
 
-/// Some bytes at a place.
+/// Reads `N` bytes at `offset`.
 pub fn at<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
     bytes.get(offset..)?.first_chunk().copied()
 }
 
-/// A number of four bytes at the beginning.
+/// Reads a leading `u32`.
 pub fn number(bytes: &[u8]) -> Option<u32> {
     at(bytes, 0).map(u32::from_ne_bytes)
 }
 
-/// An address of either family.
+/// Parses an IPv4 or IPv6 address.
 pub fn address(bytes: &[u8]) -> Option<IpAddr> {
     match bytes.len() {
         4 => <[u8; 4]>::try_from(bytes).ok().map(IpAddr::from),
@@ -172,14 +169,14 @@ pub const fn family(address: IpAddr) -> u8 {
     }
 }
 
-/// A text as the kernel takes it, with a zero at its end.
+/// Encodes a NUL-terminated string.
 pub fn text(text: &str) -> Vec<u8> {
     let mut bytes = text.as_bytes().to_vec();
     bytes.push(0);
     bytes
 }
 
-/// A text up to its first zero.
+/// Decodes a string up to the first NUL.
 pub fn text_of(bytes: &[u8]) -> String {
     let end = bytes.iter().position(|byte| *byte == 0).unwrap_or(bytes.len());
     String::from_utf8_lossy(bytes.get(..end).unwrap_or_default()).into_owned()
@@ -192,7 +189,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_is_read_as_it_was_written() {
+    fn message_round_trips() {
         let message = Message::new(18, flag::DUMP, [7; 5])
             .with(3, text("lo"))
             .nest(18, |nested| nested.with(1, text("veth")).nest(2, |nested| nested.with(1, 5u16.to_ne_bytes())))
@@ -215,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_is_received_is_read_to_its_end(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+        fn parsing_arbitrary_input_terminates(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             prop_assert!(messages(&bytes).count() <= bytes.len());
             prop_assert!(attributes(&bytes).count() <= bytes.len());
         }

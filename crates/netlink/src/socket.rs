@@ -1,4 +1,4 @@
-//! A socket, its requests and their answers.
+//! A netlink socket, with request and response handling.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
@@ -15,50 +15,52 @@ use zeroize::Zeroize;
 use crate::error::Error;
 use crate::message::{self, Message, Received, flag};
 
-/// Types of messages that every protocol has (linux/netlink.h).
+/// Message types common to all protocols (linux/netlink.h).
 const ERROR: u16 = 2;
 const DONE: u16 = 3;
-/// The kernel's list changed while it was sent.
+/// The dump was interrupted by a concurrent change.
 const INTERRUPTED: u16 = 0x10;
-/// The reason in an error: its type, and where attributes begin after the error number and the request's header.
+/// The attribute type of an error's message, and the offset of the attributes after the error number and the request
+/// header.
 const REASON: u16 = 1;
 const AFTER_REQUEST: usize = 20;
 
-/// The largest datagram that the kernel sends is half of it.
+/// Twice the size of the largest datagram that the kernel sends.
 const BUFFER: usize = 64 * 1024;
-/// The kernel has answered before a request is sent. This ends a wait for an answer that does not come.
+/// Receive timeout. The kernel responds before the send returns, so this only guards against a response that never
+/// comes.
 const PATIENCE: i64 = 30;
-/// The number of attempts to get a list that did not change meanwhile.
+/// Attempts to get an uninterrupted dump.
 const ATTEMPTS: usize = 8;
 
-/// Switches an option of netlink on.
+/// Enables a netlink socket option.
 fn switch_on(socket: &OwnedFd, option: libc::c_int) -> Result<(), Error> {
     let on: libc::c_int = 1;
     let length = libc::socklen_t::try_from(size_of_val(&on)).unwrap_or_default();
-    // SAFETY: the option takes a number, which lives longer than the call.
+    // SAFETY: the option takes an integer, which outlives the call.
     let set = unsafe {
         libc::setsockopt(socket.as_raw_fd(), libc::SOL_NETLINK, option, std::ptr::from_ref(&on).cast(), length)
     };
     Ok(Errno::result(set).map(drop)?)
 }
 
-/// A socket of one protocol.
+/// A socket for one netlink protocol.
 #[derive(Debug)]
 pub struct Socket {
     descriptor: OwnedFd,
-    /// The number of the last request. Whoever holds it has the socket to himself.
+    /// The last sequence number. The lock also gives exclusive use of the socket.
     last: Mutex<u32>,
 }
 
 impl Socket {
-    /// Opens one in a network namespace; `None`: in that of the calling thread.
+    /// Opens a socket in `netns`, or in the calling thread's namespace if `None`.
     pub fn open(protocol: SockProtocol, netns: Option<BorrowedFd<'_>>) -> Result<Self, Error> {
         let open = || socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, protocol);
         let descriptor = match netns {
             Some(netns) => within(netns, open)?,
             None => open()?,
         };
-        // Errors have the kernel's reason, and not the whole request.
+        // Errors should include the kernel's message but not echo the whole request.
         switch_on(&descriptor, libc::NETLINK_EXT_ACK)?;
         switch_on(&descriptor, libc::NETLINK_CAP_ACK)?;
         setsockopt(&descriptor, sockopt::ReceiveTimeout, &TimeVal::new(PATIENCE, 0))?;
@@ -78,20 +80,21 @@ impl Socket {
         }
     }
 
-    /// Hands over received messages until `take` answers that they are all. `false`: there are no more, with a flag that does
-    /// not wait for any.
+    /// Passes received messages to `take` until it reports completion. Returns `false` if a non-blocking receive runs
+    /// out of messages first.
     fn receive(&self, flags: MsgFlags, take: &mut dyn FnMut(Received<'_>) -> bool) -> Result<bool, Error> {
         let mut buffer = vec![0; BUFFER];
         loop {
-            // With this flag the length is that of the whole datagram.
+            // With `MSG_TRUNC`, the result is the full length of the datagram.
             let length = match recv(self.descriptor.as_raw_fd(), &mut buffer, flags | MsgFlags::MSG_TRUNC) {
                 Ok(length) => length,
                 Err(Errno::EINTR) => continue,
                 Err(Errno::EAGAIN) if flags.contains(MsgFlags::MSG_DONTWAIT) => return Ok(false),
-                Err(Errno::EAGAIN) => return Err(Error::new(Errno::ETIMEDOUT, "the kernel does not answer")),
+                Err(Errno::EAGAIN) => return Err(Error::new(Errno::ETIMEDOUT, "the kernel did not respond")),
                 Err(errno) => return Err(errno.into()),
             };
-            let datagram = buffer.get(..length).ok_or_else(|| Error::new(Errno::EMSGSIZE, "an answer was cut off"))?;
+            let datagram =
+                buffer.get(..length).ok_or_else(|| Error::new(Errno::EMSGSIZE, "the response was truncated"))?;
             let mut is_over = false;
             for message in message::messages(datagram) {
                 is_over |= take(message);
@@ -102,19 +105,19 @@ impl Socket {
         }
     }
 
-    /// One request that is answered by its success alone.
+    /// Sends a request that is only acknowledged.
     pub fn request(&self, message: &Message) -> Result<(), Error> {
         self.ask(message, &mut |_| {}).map(drop)
     }
 
-    /// One request, with all that is said in answer to it. Whether that is consistent.
+    /// Sends a request and passes each response to `take`. Returns whether the dump was consistent.
     fn ask(&self, message: &Message, take: &mut dyn FnMut(&[u8])) -> Result<bool, Error> {
         let mut last = self.lock();
         *last = last.wrapping_add(1);
         let mut bytes = Vec::new();
         message.write(flag::ACKNOWLEDGE, *last, &mut bytes);
         let sent = self.send(&bytes);
-        // It may have a key.
+        // The request may contain a private key.
         bytes.zeroize();
         sent?;
         let (mut outcome, mut is_consistent) = (Ok(()), true);
@@ -137,7 +140,7 @@ impl Socket {
         outcome.map(|()| is_consistent)
     }
 
-    /// The only object that a request asks for.
+    /// Requests a single object.
     pub fn get<T>(&self, message: &Message, read: impl Fn(&[u8]) -> Option<T>) -> Result<Option<T>, Error> {
         let mut found = None;
         match self.ask(message, &mut |body| found = read(body)) {
@@ -146,7 +149,7 @@ impl Socket {
         }
     }
 
-    /// All objects that a request asks for.
+    /// Requests a dump of objects.
     pub fn list<T>(&self, message: &Message, read: impl Fn(&[u8]) -> Option<T>) -> Result<Vec<T>, Error> {
         let mut found = Vec::new();
         for _attempt in 0..ATTEMPTS {
@@ -158,7 +161,7 @@ impl Socket {
         Ok(found)
     }
 
-    /// Several requests in one datagram, with the outcome of each.
+    /// Sends several requests in one datagram and returns the result of each.
     pub fn request_all(&self, messages: &[Message]) -> Result<Vec<Result<(), Error>>, Error> {
         let mut outcomes = vec![Ok(()); messages.len()];
         if messages.is_empty() {
@@ -184,8 +187,8 @@ impl Socket {
         Ok(outcomes)
     }
 
-    /// Several requests that are one: all are carried out, or none. The protocol says where it begins and ends. The first that
-    /// was refused is told by its place.
+    /// Sends an atomic batch, which must include the protocol's begin and end messages. An error names the position of
+    /// the first rejected request.
     pub fn transact(&self, messages: &[Message]) -> Result<(), Error> {
         let mut last = self.lock();
         let first = last.wrapping_add(1);
@@ -196,7 +199,7 @@ impl Socket {
         }
         self.send(&bytes)?;
         let mut outcome = Ok(());
-        // The kernel answers refusals alone.
+        // The kernel only responds to failed requests.
         self.receive(MsgFlags::MSG_DONTWAIT, &mut |answer| {
             let place = answer.sequence.wrapping_sub(first);
             if answer.kind == ERROR
@@ -218,7 +221,7 @@ impl AsFd for Socket {
 }
 
 fn outcome_of(answer: Received<'_>) -> Result<(), Error> {
-    // A negative error number; after a list it may be missing.
+    // A negative errno. It may be missing at the end of a dump.
     let number = message::at(answer.body, 0).map_or(0, i32::from_ne_bytes);
     if number == 0 {
         return Ok(());
@@ -227,7 +230,7 @@ fn outcome_of(answer: Received<'_>) -> Result<(), Error> {
     Err(Error::new(Errno::from_raw(number.saturating_neg()), reason.map(message::text_of).unwrap_or_default()))
 }
 
-/// Does something on a thread of its own inside a network namespace. The caller's thread never leaves its own.
+/// Runs `work` on a dedicated thread inside a network namespace. The calling thread stays in its own.
 fn within<T: Send>(netns: BorrowedFd<'_>, work: impl FnOnce() -> nix::Result<T> + Send) -> Result<T, Error> {
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new().name("in-netns".to_owned()).spawn_scoped(scope, move || {

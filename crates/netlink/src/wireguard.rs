@@ -13,7 +13,7 @@ use crate::error::Error;
 use crate::message::{Message, at, attributes, family, find, flag, octets, text};
 use crate::socket::Socket;
 
-/// The family that names the others, its request, and attributes of both (linux/genetlink.h).
+/// The generic netlink control family, its lookup command, and their attributes (linux/genetlink.h).
 const CONTROL: u16 = 16;
 const GET_FAMILY: u8 = 3;
 const FAMILY_NUMBER: u16 = 1;
@@ -47,45 +47,43 @@ mod peer {
     pub const REPLACE_ADDRESSES: u32 = 2;
 }
 
-/// Attributes of a subnet that a peer is responsible for (`WGALLOWEDIP_A_*`).
+/// Attributes of a peer's allowed IP range (`WGALLOWEDIP_A_*`).
 mod subnet {
     pub const FAMILY: u16 = 1;
     pub const ADDRESS: u16 = 2;
     pub const LENGTH: u16 = 3;
 }
 
-/// The most peers of one message: a list is one attribute, which has at most 64 KiB.
+/// Maximum peers per message. The list is a single attribute, limited to 64 KiB.
 const PEERS_PER_MESSAGE: usize = 250;
 
-/// A key.
 pub type Key = [u8; 32];
 
-/// A socket for the interfaces of WireGuard in a network namespace.
+/// A WireGuard netlink socket for one network namespace.
 #[derive(Debug)]
 pub struct Wireguard {
     socket: Socket,
     family: u16,
 }
 
-/// An interface.
+/// A WireGuard interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Device {
     /// `None`: it has no key yet.
     pub public_key: Option<Key>,
-    /// The UDP port; 0: none yet.
+    /// The UDP port; 0 if not set yet.
     pub port: u16,
-    /// In no order.
+    /// In no particular order.
     pub peers: Vec<Peer>,
 }
 
-/// Another host as an interface sees it.
+/// A peer of an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name.
     pub public_key: Key,
-    /// Where it was heard last, or is said to be.
+    /// The last seen or configured endpoint.
     pub endpoint: Option<SocketAddr>,
-    /// How long ago both agreed on keys.
+    /// Time since the last handshake.
     pub since_handshake: Option<Duration>,
     /// In bytes.
     pub received: u64,
@@ -93,16 +91,14 @@ pub struct Peer {
     pub sent: u64,
 }
 
-/// A change of an interface.
+/// A change to an interface.
 #[derive(Debug, Clone, Default)]
 pub struct DeviceChange {
-    /// Its key.
     pub private_key: Option<Key>,
-    /// Its UDP port.
     pub port: Option<u16>,
-    /// Peers that go.
+    /// Peers to remove.
     pub gone: Vec<Key>,
-    /// Peers that come or move, each with its place and the only subnet that it is responsible for.
+    /// Peers to add or update, each with its endpoint and its only allowed IP range.
     pub peers: Vec<(Key, SocketAddr, IpNet)>,
 }
 
@@ -171,19 +167,19 @@ impl Device {
         Some(device)
     }
 
-    /// What the next message adds: further peers.
+    /// Merges the peers from a continuation message.
     fn add(&mut self, next: Self) {
-        // A peer with many subnets goes on in the next message.
+        // A peer with many allowed IPs continues in the next message.
         let last = self.peers.last().map(|peer| peer.public_key);
         self.peers.extend(next.peers.into_iter().filter(|peer| Some(peer.public_key) != last));
     }
 }
 
 impl Wireguard {
-    /// For a network namespace. Where WireGuard is a module of the kernel, it is loaded.
+    /// Opens a socket in a network namespace. Loads the WireGuard module if needed.
     ///
     /// # Errors
-    /// When the kernel has no WireGuard.
+    /// Fails if the kernel has no WireGuard.
     pub fn open_in(netns: impl AsFd) -> Result<Self, Error> {
         let socket = Socket::open(SockProtocol::NetlinkGeneric, Some(netns.as_fd()))?;
         let request = Message::new(CONTROL, 0, [GET_FAMILY, 1, 0, 0]).with(FAMILY_NAME, text("wireguard"));
@@ -193,10 +189,7 @@ impl Wireguard {
         Ok(Self { socket, family })
     }
 
-    /// An interface with its peers.
-    ///
-    /// # Errors
-    /// When there is none of this name.
+    /// Reads an interface and its peers. Fails if it does not exist.
     pub fn device(&self, name: &str) -> Result<Device, Error> {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let request = Message::new(self.family, flag::DUMP, [GET_DEVICE, 1, 0, 0]).with(device::NAME, text(name));
@@ -207,9 +200,6 @@ impl Wireguard {
     }
 
     /// Changes an interface.
-    ///
-    /// # Errors
-    /// What the kernel refused.
     pub fn change(&self, name: &str, change: &DeviceChange) -> Result<(), Error> {
         let request = || Message::new(self.family, 0, [SET_DEVICE, 1, 0, 0]).with(device::NAME, text(name));
         if change.private_key.is_some() || change.port.is_some() {
@@ -253,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_endpoint_is_read_as_it_was_written() {
+    fn endpoint_round_trips() {
         for text in ["192.0.2.7:51820", "[2001:db8::7]:9"] {
             let address: SocketAddr = text.parse().unwrap();
             let bytes = socket_address(address);

@@ -1,4 +1,4 @@
-//! The kernel does what it is asked for, in network namespaces that the tests make. Needs root.
+//! Tests against the real kernel, in temporary network namespaces. Needs root.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::panic, reason = "a test that cannot go on fails")]
 
@@ -64,7 +64,7 @@ fn ip(text: &str) -> IpAddr {
 }
 
 #[test]
-fn links_are_made_changed_and_removed() {
+fn links_are_created_changed_and_removed() {
     let (here, there) = (Namespace::new(), Namespace::new());
     let socket = here.rtnetlink();
     assert_eq!(socket.link("none").unwrap(), None);
@@ -103,7 +103,7 @@ fn links_are_made_changed_and_removed() {
 }
 
 #[test]
-fn a_link_on_another_is_made_in_the_namespace_where_it_is_used() {
+fn sub_interface_is_created_in_its_target_namespace() {
     let (here, there) = (Namespace::new(), Namespace::new());
     let socket = here.rtnetlink();
     socket.make_link(&NewLink::new("up0", LinkKind::Veth { peer: "up1", netns: None, address: None })).unwrap();
@@ -117,7 +117,7 @@ fn a_link_on_another_is_made_in_the_namespace_where_it_is_used() {
 }
 
 #[test]
-fn addresses_and_routes_come_and_go() {
+fn addresses_and_routes_are_added_and_removed() {
     let place = Namespace::new();
     let socket = place.rtnetlink();
     socket.set_up("lo").unwrap();
@@ -170,7 +170,7 @@ fn addresses_and_routes_come_and_go() {
 }
 
 #[test]
-fn neighbours_are_kept_by_links_tunnels_and_bridges() {
+fn neighbour_and_fdb_entries_are_stored() {
     let place = Namespace::new();
     let socket = place.rtnetlink();
     socket.make_link(&NewLink::new("switch", LinkKind::Bridge)).unwrap();
@@ -303,14 +303,14 @@ fn table() -> Table {
 }
 
 #[test]
-fn the_kernel_has_what_nft_would_have_made_of_the_text() {
+fn netlink_table_matches_what_nft_builds_from_its_text() {
     let (ours, theirs) = (Namespace::new(), Namespace::new());
     let table = table();
     Nftables::open_in(&ours.0).unwrap().replace(&table).unwrap();
     theirs.nft(&["-f", "-"], &table.to_string());
     let list = ["list", "table", "inet", "everything"];
     let sorted = |text: String| -> Vec<String> {
-        // Chains are listed in the order in which they came to be.
+        // Chains are listed in creation order.
         let mut blocks: Vec<String> = text.trim_end_matches(['}', '\n']).split("\n\n").map(str::to_owned).collect();
         blocks.sort_unstable();
         blocks
@@ -331,7 +331,7 @@ fn a_table_is_changed_and_compared() {
     assert_eq!(socket.generation().unwrap(), first);
 
     let mut after = before.clone();
-    // Several messages of elements.
+    // Enough elements for several messages.
     after.maps[4].elements.extend((1000..2100).map(|port| (vec![Part::Protocol(17), Part::Port(port)], Value::Member)));
     after.maps[7].elements = [(vec![Part::Protocol(17), Part::Port(53)], Value::Goto("names".to_owned()))].into();
     let names = Rule { conditions: vec![Condition::Protocol(17)], action: Action::Accept };
@@ -342,7 +342,7 @@ fn a_table_is_changed_and_compared() {
     socket.change(&before, &difference(&after, &before).unwrap()).unwrap();
     assert!(has_all(&before));
 
-    // What is refused changes nothing, and is named.
+    // A rejected transaction changes nothing, and the error names the step.
     let wrong = Map {
         name: "none",
         key: &[PartType::Port],
@@ -399,7 +399,7 @@ fn a_table_is_replaced_in_place_unless_a_type_differs() {
 }
 
 #[test]
-fn a_chain_of_somebody_else_is_amended() {
+fn foreign_chain_is_amended() {
     let place = Namespace::new();
     place.nft(
         &["-f", "-"],
@@ -425,10 +425,10 @@ fn a_chain_of_somebody_else_is_amended() {
 }
 
 #[test]
-fn tracked_connections_are_found_and_forgotten() {
+fn conntrack_entries_are_listed_and_deleted() {
     let place = Namespace::new();
     place.rtnetlink().set_up("lo").unwrap();
-    // Without a rule that asks for it, nothing is tracked.
+    // Nothing is tracked until a rule uses conntrack.
     place.nft(&["-f", "-"], "table inet t { chain c { type filter hook output priority 0; ct state new accept; }; }");
     let _open = place.run(|| {
         let listeners = ["127.0.0.1:0", "[::1]:0"].map(|address| TcpListener::bind(address).unwrap());

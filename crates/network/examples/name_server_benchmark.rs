@@ -1,11 +1,8 @@
-//! Questions a second that one core of the name server answers at 127.0.0.11, and what a container costs. Needs root.
+//! Measures the queries per second that one core of the DNS server at 127.0.0.11 answers, and the cost per container.
+//! Needs root.
 //!
-//! The server has a runtime of one thread; its own processor time is what counts, because the clients need as much again.
-#![expect(
-    clippy::unwrap_used,
-    clippy::print_stdout,
-    reason = "a program that measures: it prints figures, and what fails ends it"
-)]
+//! The server has a single-threaded runtime. Only its own CPU time counts, because the clients use as much again.
+#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark: it prints results and aborts on failure")]
 
 use std::fs::File;
 use std::net::{Ipv4Addr, UdpSocket};
@@ -27,7 +24,7 @@ use stack_network::dns::{
 
 const MEASURED: Duration = Duration::from_secs(3);
 const CONTAINERS: usize = 300;
-/// The number of open questions of a client.
+/// Outstanding queries per client.
 const WINDOW: usize = 32;
 
 fn namespace() -> File {
@@ -52,7 +49,7 @@ fn question(name: &str, record_type: RecordType) -> Vec<u8> {
     message.to_vec().unwrap()
 }
 
-/// Asks as fast as it is answered, from inside a namespace, until told to stop.
+/// Sends queries from inside a namespace as fast as they are answered, until `stop` is set.
 fn ask(netns: &File, question: &[u8], stop: &AtomicBool, answers: &AtomicU64) {
     setns(netns.as_fd(), CloneFlags::CLONE_NEWNET).unwrap();
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
@@ -72,7 +69,7 @@ fn ask(netns: &File, question: &[u8], stop: &AtomicBool, answers: &AtomicU64) {
     }
 }
 
-/// The middle and the hundredth-worst time of a question that is alone.
+/// Returns the p50 and p99 latency of sequential queries.
 fn alone(netns: &File, question: &[u8]) -> (Duration, Duration) {
     setns(netns.as_fd(), CloneFlags::CLONE_NEWNET).unwrap();
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
@@ -90,7 +87,7 @@ fn alone(netns: &File, question: &[u8]) -> (Duration, Duration) {
     (times[times.len() / 2], times[times.len() * 99 / 100])
 }
 
-/// How many questions of two clients are answered in how many seconds, and how many of processor time the server needs.
+/// Runs two clients. Returns the number of answered queries, the elapsed seconds and the server's CPU seconds.
 async fn asked(from: [File; 2], question: &[u8], processor: impl Fn() -> Duration) -> (f64, f64, f64) {
     let stop = Arc::new(AtomicBool::new(false));
     let answers = Arc::new(AtomicU64::new(0));
@@ -110,7 +107,7 @@ async fn asked(from: [File; 2], question: &[u8], processor: impl Fn() -> Duratio
     (count, wall, processor)
 }
 
-/// The same question of a plain resolver, which has the answer in memory as well; nothing where it is not installed.
+/// Runs the same query against dnsmasq, which also answers from memory. Skipped if it is not installed.
 async fn plain_resolver() {
     let netns = container().await;
     let mut command = Command::new("dnsmasq");
@@ -119,10 +116,10 @@ async fn plain_resolver() {
     command.args((1..=3).map(|last| format!("--host-record=web,10.5.0.{last}")));
     command.stderr(Stdio::null());
     let inside = netns.try_clone().unwrap();
-    // SAFETY: between fork and exec it makes one system call.
+    // SAFETY: the closure makes a single system call between fork and exec.
     unsafe { command.pre_exec(move || Ok(setns(inside.as_fd(), CloneFlags::CLONE_NEWNET)?)) };
     let Ok(mut resolver) = command.spawn() else {
-        println!("a plain resolver: dnsmasq is not installed");
+        println!("baseline resolver: dnsmasq is not installed");
         return;
     };
     tokio::time::sleep(Duration::from_millis(500)).await;
@@ -139,7 +136,7 @@ async fn plain_resolver() {
     resolver.kill().unwrap();
     resolver.wait().unwrap();
     println!(
-        "A, 3 addresses, of dnsmasq: {:.0} questions/s, {:.0} for each second of the server's processor time",
+        "A, 3 addresses, dnsmasq: {:.0} queries/s, {:.0} per second of server CPU time",
         count / wall,
         count / processor
     );
@@ -176,24 +173,23 @@ fn main() {
             servers.serve(&index.to_string(), netns, client.clone()).await.unwrap();
         }
         let each = start.elapsed().as_secs_f64() * 1e3 / CONTAINERS as f64;
-        println!("serve one container more: {each:.2} ms");
-        println!("memory for each of {CONTAINERS} containers: {} KiB", (resident_kib() - before) / CONTAINERS as u64);
+        println!("add one container: {each:.2} ms");
+        println!(
+            "memory per container, with {CONTAINERS} containers: {} KiB",
+            (resident_kib() - before) / CONTAINERS as u64
+        );
 
         for (what, name, record_type) in [
             ("A, 3 addresses", "web.", RecordType::A),
-            ("AAAA, none of this type", "web.", RecordType::AAAA),
+            ("AAAA, no records of this type", "web.", RecordType::AAAA),
             ("PTR", "1.0.5.10.in-addr.arpa.", RecordType::PTR),
-            ("A of 997 addresses, cut to 512 bytes", "other.", RecordType::A),
+            ("A, 997 addresses, truncated to 512 bytes", "other.", RecordType::A),
         ] {
             let question = question(name, record_type);
             let asking = [0, 1].map(|index: usize| namespaces[index].try_clone().unwrap());
             let processor = || Duration::from(clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).unwrap());
             let (count, wall, processor) = asked(asking, &question, processor).await;
-            println!(
-                "{what}: {:.0} questions/s, {:.0} for each second of the server's processor time",
-                count / wall,
-                count / processor
-            );
+            println!("{what}: {:.0} queries/s, {:.0} per second of server CPU time", count / wall, count / processor);
         }
         plain_resolver().await;
         let question = question("web.", RecordType::A);
@@ -203,6 +199,6 @@ fn main() {
         })
         .await
         .unwrap();
-        println!("one question at a time: p50 {} us, p99 {} us", middle.as_micros(), worst.as_micros());
+        println!("one query at a time: p50 {} us, p99 {} us", middle.as_micros(), worst.as_micros());
     });
 }

@@ -1,15 +1,11 @@
-//! What the networks between hosts cost, beside what they are made of: a veth pair, and a VXLAN device alone. Two hosts that
-//! are network namespaces on one link; each figure is the median of rounds that take turns. Needs root, and `stack-tunnel`
-//! beside this program or in `STACK_TUNNEL` for what is encrypted.
+//! Compares overlay networks with their building blocks: a veth pair and a bare VXLAN device. The two hosts are network
+//! namespaces on one link; each figure is the median of interleaved rounds. Needs root, and for encryption
+//! `stack-tunnel` next to this binary or in `STACK_TUNNEL`.
 //!
-//! At both ends of a connection are threads of this program, on the same processors as the kernel that carries it: what is
-//! measured is the work for a byte or a request, not the speed of a link.
-#![expect(
-    clippy::unwrap_used,
-    clippy::print_stdout,
-    reason = "a program that measures: it prints figures, and what fails ends it"
-)]
-#![allow(dead_code, unused_imports, reason = "of the tests' machines not everything is needed")]
+//! Both ends of a connection are threads of this process and share the CPUs with the kernel, so this measures the cost
+//! per byte or request, not link speed.
+#![expect(clippy::unwrap_used, clippy::print_stdout, reason = "a benchmark: it prints results and aborts on failure")]
+#![allow(dead_code, unused_imports, reason = "only some of the test helpers are used")]
 
 #[path = "../tests/overlay/cluster.rs"]
 mod cluster;
@@ -38,7 +34,7 @@ const MEASURED: Duration = Duration::from_secs(1);
 const BULK: u16 = 7001;
 const ECHO: u16 = 7002;
 
-/// Servers of a machine: one that reads all there is, one that sends back what it gets.
+/// Starts a discard server and an echo server on a machine.
 fn serve(machine: &Machine) {
     let any = Ipv6Addr::UNSPECIFIED;
     let (bulk, echo) =
@@ -87,7 +83,7 @@ fn throughput(client: &Machine, address: IpAddr) -> f64 {
     })
 }
 
-/// Requests a second, one after the other, over one connection.
+/// Sequential requests per second over one connection.
 fn requests(client: &Machine, address: IpAddr) -> f64 {
     client.run(|| {
         let mut stream = TcpStream::connect((address, ECHO)).unwrap();
@@ -104,7 +100,7 @@ fn requests(client: &Machine, address: IpAddr) -> f64 {
     })
 }
 
-/// Connections a second, one after the other, each with one request.
+/// Sequential connections per second, each with one request.
 fn connections(client: &Machine, address: IpAddr) -> f64 {
     client.run(|| {
         let began = Instant::now();
@@ -126,7 +122,7 @@ fn median(mut values: Vec<f64>) -> f64 {
     values[values.len() / 2]
 }
 
-/// A VXLAN device between the two hosts, with addresses of its own, by hand.
+/// Sets up a bare VXLAN device between the two hosts, with its own addresses.
 fn raw_vxlan(cluster: &Cluster) -> [IpAddr; 2] {
     let address = |host: u8| Ipv4Addr::new(10, 99, 0, host);
     for (host, other) in [(1, 2), (2, 1)] {
@@ -149,7 +145,7 @@ fn tunnel_program() -> Option<PathBuf> {
     beside.is_file().then_some(beside)
 }
 
-/// The same network by tunnels. Answers who ends them, and who encrypts.
+/// Encrypts the network. Returns the tunnels and the name of the WireGuard implementation.
 fn encrypt(cluster: &Cluster, program: PathBuf, directory: &std::path::Path) -> (Vec<Tunnels>, String) {
     let keys = [PrivateKey::generate(), PrivateKey::generate()];
     let address = |host: IpAddr| -> IpAddr {
@@ -204,11 +200,11 @@ fn compare() {
     let decided = &cluster.networks["front"];
     let ways: [(&str, &Machine, IpAddr); 4] = [
         ("between the hosts: a veth pair and a bridge", host, cluster.underlay(2)),
-        ("a VXLAN device between the hosts, alone", host, raw),
+        ("a bare VXLAN device between the hosts", host, raw),
         ("between containers on two hosts, by address", &client, decided.ipv4(20)),
-        ("between containers on two hosts, by virtual address", &client, decided.ipv4(5)),
+        ("between containers on two hosts, by VIP", &client, decided.ipv4(5)),
     ];
-    println!("| way | Gbit/s | requests/s, one connection | connections/s, one after the other |");
+    println!("| path | Gbit/s | requests/s, one connection | connections/s, sequential |");
     println!("|---|---|---|---|");
     let mut samples: Vec<[Vec<f64>; 3]> = ways.iter().map(|_| Default::default()).collect();
     for _ in 0..ROUNDS {
@@ -229,7 +225,7 @@ fn compare() {
         let directory = tempfile::tempdir().unwrap();
         let (tunnels, by) = encrypt(&cluster, program, directory.path());
         let to = cluster.networks["front"].ipv4(5);
-        machines::wait_until("it answers by a tunnel", || {
+        machines::wait_until("the server responds through the tunnel", || {
             client.run(|| TcpStream::connect_timeout(&SocketAddr::new(to, ECHO), Duration::from_secs(1)).is_ok())
         });
         let mut sample: [Vec<f64>; 3] = Default::default();
@@ -243,7 +239,7 @@ fn compare() {
             host.machine.wait(|| tunnels.set(None)).unwrap();
         }
     } else {
-        println!("| encrypted: there is no stack-tunnel | - | - | - |");
+        println!("| encrypted: stack-tunnel not found | - | - | - |");
     }
     for host in &cluster.hosts {
         host.machine.wait(|| host.overlay.remove_all()).unwrap();
@@ -265,7 +261,7 @@ fn services(count: u32, changed: u32) -> Overlays {
         services: (0..count)
             .map(|number| VirtualService {
                 addresses: vec![address(number * 4)],
-                // The last one of the changed service is another one each time.
+                // The last task of the changed service differs each time.
                 backends: (1..=3)
                     .map(|task| {
                         address(number * 4 + task + if number == 0 && task == 3 { changed * 4 * count } else { 0 })

@@ -1,4 +1,5 @@
-//! Access to overlay networks for containers outside of stacks. The engine knows no cluster; the agent implements this interface.
+//! Overlay network access for standalone containers. The engine is not aware of the cluster; the agent implements this
+//! interface.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -9,20 +10,19 @@ use serde::{Deserialize, Serialize};
 
 use super::request::NetworkEndpoint;
 
-/// What a container got on a network between hosts.
+/// The addresses allocated to a container on an overlay network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayGrant {
-    /// The network.
     pub network: String,
-    /// Its addresses with the subnets' lengths, IPv4 first.
+    /// With prefix lengths, IPv4 first.
     pub addresses: Vec<IpNet>,
-    /// This host's addresses there.
+    /// This host's addresses on the network.
     pub gateways: Vec<IpAddr>,
-    /// No way leads out of the network.
+    /// The network has no external connectivity.
     pub internal: bool,
 }
 
-/// Why a container cannot be on a network between hosts. The text is for people.
+/// A container cannot join an overlay network. The message is user-facing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct GrantError {
@@ -30,17 +30,16 @@ pub struct GrantError {
 }
 
 impl GrantError {
-    /// With this text.
     #[must_use]
     pub fn new(reason: String) -> Self {
         Self { reason }
     }
 }
 
-/// Who gives containers of this host addresses on networks between hosts.
+/// Allocates overlay network addresses for this host's containers.
 pub trait OverlayAccess: fmt::Debug + Send + Sync {
-    /// Puts a container onto these networks, beside those that it is on, under these names and each network's aliases. Once
-    /// this returns, the host is on the networks; the addresses are held until the container leaves.
+    /// Adds a container to these networks, under the given names and each network's aliases. On return the host has
+    /// joined the networks. The addresses stay allocated until the container leaves.
     fn join<'a>(
         &'a self,
         container: &'a str,
@@ -48,9 +47,9 @@ pub trait OverlayAccess: fmt::Debug + Send + Sync {
         endpoints: &'a [NetworkEndpoint],
     ) -> BoxFuture<'a, Result<Vec<OverlayGrant>, GrantError>>;
 
-    /// Takes a container off one network, or off all. One that is on none is no error.
+    /// Removes a container from one network, or from all. Idempotent.
     fn leave(&self, container: &str, network: Option<&str>);
 
-    /// Lets a container that is on these networks be known by other names there.
+    /// Changes a container's DNS names on these networks.
     fn rename(&self, container: &str, names: &[String], endpoints: &[NetworkEndpoint]);
 }

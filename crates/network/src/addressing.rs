@@ -1,4 +1,4 @@
-//! Pure. Selects subnets of networks and addresses of containers.
+//! Pure. Allocates subnets for networks and addresses for containers.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,11 +6,11 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use sha2::{Digest as _, Sha256};
 
-/// The first subnet of the pools that meets neither another network nor a route of the host.
+/// The first subnet in the pools that overlaps neither another network nor a host route.
 #[must_use]
 pub fn choose_subnet(pools: &[Ipv4Net], subnet_length: u8, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
     pools.iter().find_map(|pool| {
-        // A pool that is smaller has none.
+        // A pool smaller than the subnet size yields nothing.
         let subnets = pool.trunc().subnets(subnet_length).ok()?;
         first_free(subnets, taken)
     })
@@ -19,7 +19,7 @@ pub fn choose_subnet(pools: &[Ipv4Net], subnet_length: u8, taken: &[Ipv4Net]) ->
 fn first_free(subnets: impl Iterator<Item = Ipv4Net>, taken: &[Ipv4Net]) -> Option<Ipv4Net> {
     let mut beyond: Option<u32> = None;
     for subnet in subnets {
-        // A route that covers many subnets is stepped over at once, not compared with each of them.
+        // Skip a route that covers many subnets in one step instead of comparing it with each.
         if beyond.is_some_and(|last| u32::from(subnet.network()) <= last) {
             continue;
         }
@@ -31,23 +31,23 @@ fn first_free(subnets: impl Iterator<Item = Ipv4Net>, taken: &[Ipv4Net]) -> Opti
     None
 }
 
-/// Whether two subnets have an address in common. A default route covers everything and therefore counts for nothing.
+/// Whether two subnets overlap. Default routes cover everything and are therefore ignored.
 #[must_use]
 pub fn overlap(one: Ipv4Net, other: Ipv4Net) -> bool {
     one.prefix_len() > 0 && other.prefix_len() > 0 && (one.contains(&other.network()) || other.contains(&one.network()))
 }
 
-/// The same of any family.
+/// Overlap check for either address family.
 #[must_use]
 pub fn meet(one: IpNet, other: IpNet) -> bool {
     one.prefix_len() > 0 && other.prefix_len() > 0 && (one.contains(&other) || other.contains(&one))
 }
 
-/// A /64 of unique local addresses (RFC 4193) that meets nothing else. Its 56 bits come from `draw`, which the caller drew.
+/// An unused /64 of unique local addresses (RFC 4193). Its 56 random bits come from `draw`.
 #[must_use]
 pub fn choose_subnet6(draw: u64, taken: &[IpNet]) -> Option<Ipv6Net> {
     const FREE_BITS: u64 = (1 << 56) - 1;
-    // Among 2^56 subnets the next one is free unless somebody has all around it.
+    // With 2^56 subnets, the next one is free unless a larger prefix covers the whole area.
     (0..1024).find_map(|step| {
         let bits = (0xfd_u128 << 120) | (u128::from(draw.wrapping_add(step) & FREE_BITS) << 64);
         let subnet = Ipv6Net::new(Ipv6Addr::from_bits(bits), 64).ok()?;
@@ -56,15 +56,15 @@ pub fn choose_subnet6(draw: u64, taken: &[IpNet]) -> Option<Ipv6Net> {
     })
 }
 
-/// The bridge's IPv6 address: the first of the subnet after the one of all its routers.
+/// The bridge's IPv6 address: the first after the subnet-router anycast address.
 #[must_use]
 pub fn gateway6(subnet: Ipv6Net) -> Ipv6Addr {
     Ipv6Addr::from_bits(subnet.network().to_bits().saturating_add(1))
 }
 
-/// A free IPv6 address of `range`, a part of the subnet. Beside an IPv4 address it has the place in its subnet that this one has
-/// in its own, so that the link-layer address, which follows from the latter, is the same whenever somebody has it. Where that
-/// is not possible, it is the next free one after `last`, starting again at the front.
+/// Picks a free IPv6 address in `range`, a part of the subnet. With an IPv4 address, it uses the same offset in the
+/// subnet, so that it always maps to the same MAC address (which derives from the IPv4 address). Otherwise it is the
+/// next free address after `last`, wrapping around.
 #[must_use]
 pub fn choose_address6(
     subnet: Ipv6Net,
@@ -80,7 +80,7 @@ pub fn choose_address6(
     let is_free =
         |address: &Ipv6Addr| is_host6(subnet, *address) && range.contains(address) && !taken.contains(address);
     let (first, end) = (range.network().to_bits(), range.broadcast().to_bits());
-    // Among so many there is a free one, unless the range ends before.
+    // This many candidates must include a free one, unless the range ends first.
     let most = u128::try_from(taken.len()).unwrap_or(u128::MAX).saturating_add(2);
     let from = |start: u128| start..=start.saturating_add(most).min(end);
     let after = last.filter(|last| range.contains(last)).map(|last| from(last.to_bits().saturating_add(1)));
@@ -88,13 +88,13 @@ pub fn choose_address6(
     alike.into_iter().chain(in_order).find(is_free)
 }
 
-/// Whether an interface in the subnet can have this IPv6 address: the very first is that of all its routers.
+/// Whether this IPv6 address is assignable in the subnet. The first is the subnet-router anycast address.
 #[must_use]
 pub fn is_host6(subnet: Ipv6Net, address: Ipv6Addr) -> bool {
     subnet.contains(&address) && address != subnet.network()
 }
 
-/// Whether an interface in the subnet can have this address, of either family.
+/// Whether this address, of either family, is assignable in the subnet.
 #[must_use]
 pub fn can_have(subnet: IpNet, address: IpAddr) -> bool {
     match (subnet, address) {
@@ -104,7 +104,7 @@ pub fn can_have(subnet: IpNet, address: IpAddr) -> bool {
     }
 }
 
-/// The first address of a subnet of either family that an interface can have.
+/// The first assignable address of a subnet of either family.
 #[must_use]
 pub fn first(subnet: IpNet) -> IpAddr {
     match subnet {
@@ -113,8 +113,7 @@ pub fn first(subnet: IpNet) -> IpAddr {
     }
 }
 
-/// The first and the last address that an interface in the subnet can have: all but that of the subnet and the broadcast's,
-/// which a subnet of two addresses has not (RFC 3021).
+/// The first and last assignable address. Excludes the network and broadcast addresses, except in a /31 (RFC 3021).
 fn usable(subnet: Ipv4Net) -> (u32, u32) {
     let (first, last) = (u32::from(subnet.network()), u32::from(subnet.broadcast()));
     if subnet.prefix_len() >= 31 { (first, last) } else { (first + 1, last - 1) }
@@ -126,9 +125,8 @@ pub fn gateway(subnet: Ipv4Net) -> Ipv4Addr {
     Ipv4Addr::from(usable(subnet).0)
 }
 
-/// The next free address of `range`, a part of the subnet, after `last`, starting again at the front. An address that was
-/// given back is thereby the last to be given out again, so that nothing that still remembers its former owner reaches the
-/// new one.
+/// Picks the next free address after `last` in `range`, a part of the subnet, wrapping around. A released address is
+/// therefore reused last, so that traffic for its previous owner does not reach the new one.
 #[must_use]
 pub fn choose_address(
     subnet: Ipv4Net,
@@ -143,23 +141,23 @@ pub fn choose_address(
     (start..end).chain(first..start).map(Ipv4Addr::from).find(|address| !taken.contains(address))
 }
 
-/// Whether an interface in the subnet can have this address.
+/// Whether this address is assignable in the subnet.
 #[must_use]
 pub fn is_host(subnet: Ipv4Net, address: Ipv4Addr) -> bool {
     let (first, last) = usable(subnet);
     (first..=last).contains(&u32::from(address))
 }
 
-/// The link-layer address of an interface with this address: locally administered, so that the same address always
-/// has the same one and no neighbour's cache is ever wrong.
+/// Derives a locally administered MAC address from an IP address. The mapping is fixed, so neighbour caches never go
+/// stale.
 #[must_use]
 pub const fn link_address(address: Ipv4Addr) -> [u8; 6] {
     let [first, second, third, fourth] = address.octets();
     [0x02, 0x53, first, second, third, fourth]
 }
 
-/// The same for an interface without IPv4, of what tells it from others: its IPv6 address. The second byte is none that an
-/// interface with IPv4 has.
+/// Derives the MAC address of an interface without IPv4 from a unique value, such as its IPv6 address. The second byte
+/// differs from that of all interfaces with IPv4.
 #[must_use]
 pub fn link_address_of(what: &[u8]) -> [u8; 6] {
     let digest = Sha256::digest(what);
@@ -167,14 +165,14 @@ pub fn link_address_of(what: &[u8]) -> [u8; 6] {
     [0x02, first | 0x80, second, third, fourth, fifth]
 }
 
-/// The name of the host's end of the link to the interface with this address: unique as the address is.
+/// The name of the host-side veth for the interface with this address. Unique because the address is.
 #[must_use]
 pub fn link_name(prefix: &str, address: Ipv4Addr) -> String {
     format!("{prefix}{:08x}", u32::from(address))
 }
 
-/// The same for an interface without IPv4, which none of `taken` has. It is the name of no IPv4 address that an interface can
-/// have, as those of 0.0.0.0/8 are none.
+/// The host-side veth name for an interface without IPv4, avoiding `taken`. It corresponds to an address in 0.0.0.0/8,
+/// so it cannot collide with the name for an assignable IPv4 address.
 #[must_use]
 pub fn link_name6(prefix: &str, address: Ipv6Addr, taken: impl Fn(&str) -> bool) -> Option<String> {
     (0..1024_u16).find_map(|attempt| {
@@ -196,7 +194,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_that_meets_a_route_is_passed_over() {
+    fn subnet_that_overlaps_a_route_is_skipped() {
         let pools = [net("172.30.0.0/16"), net("172.29.0.0/16")];
         assert_eq!(choose_subnet(&pools, 24, &[]), Some(net("172.30.0.0/24")));
         assert_eq!(choose_subnet(&pools, 24, &[net("172.30.0.128/25")]), Some(net("172.30.1.0/24")));
@@ -206,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_given_back_is_given_out_last() {
+    fn released_address_is_reused_last() {
         let subnet = net("10.0.0.0/29");
         let mut taken = BTreeSet::from([gateway(subnet)]);
         let mut last = None;
@@ -224,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn both_addresses_of_a_subnet_of_two_are_given_out() {
+    fn both_addresses_of_a_slash_31_are_allocated() {
         let subnet = net("192.168.135.0/31");
         let [zero, one] = [0, 1].map(|last| Ipv4Addr::new(192, 168, 135, last));
         assert_eq!(gateway(subnet), zero);
@@ -235,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_address_has_the_place_of_the_ipv4_address_where_it_can() {
+    fn ipv6_address_uses_the_ipv4_offset_if_possible() {
         let subnet: Ipv6Net = "fd00:1::/64".parse().unwrap();
         let beside = Some((net("10.1.0.0/23"), Ipv4Addr::new(10, 1, 1, 2)));
         let at = |text: &str| text.parse::<Ipv6Addr>().unwrap();
@@ -250,7 +248,7 @@ mod tests {
             taken.insert(address);
         }
         assert_eq!(choose_address6(subnet, range, &taken, beside, None), None);
-        // Without IPv4 the next one after the last, so that one that was given back comes last again.
+        // Without IPv4, allocation continues after the last address, so a released one is reused last.
         let taken = BTreeSet::from([gateway6(subnet), at("fd00:1::3")]);
         assert_eq!(choose_address6(subnet, subnet, &taken, None, None), Some(at("fd00:1::2")));
         assert_eq!(choose_address6(subnet, subnet, &taken, None, Some(at("fd00:1::2"))), Some(at("fd00:1::4")));
@@ -260,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interface_without_ipv4_has_names_that_no_other_has() {
+    fn interface_without_ipv4_gets_unique_names() {
         let address: Ipv6Addr = "fd00:1::2".parse().unwrap();
         let first = link_name6("stk", address, |_| false).unwrap();
         assert!(first.len() == 11 && first.starts_with("stk00"), "{first}");
@@ -272,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn an_ipv6_subnet_is_unique_local_and_meets_nothing() {
+    fn ipv6_subnet_is_unique_local_and_overlaps_nothing() {
         let first = choose_subnet6(u64::MAX, &[]).unwrap();
         assert_eq!(first.to_string(), "fdff:ffff:ffff:ffff::/64");
         assert_eq!(choose_subnet6(u64::MAX, &[first.into()]).unwrap().to_string(), "fd00::/64");
@@ -282,7 +280,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_chosen_subnet_meets_nothing(routes in prop::collection::vec((any::<u32>(), 8u8..=30), 0..40), length in 16u8..=29) {
+        fn chosen_subnet_overlaps_nothing(routes in prop::collection::vec((any::<u32>(), 8u8..=30), 0..40), length in 16u8..=29) {
             let pool = net("172.30.0.0/16");
             // Half of the routes are moved into the pool, where they matter.
             let taken: Vec<Ipv4Net> = routes
@@ -294,13 +292,13 @@ mod tests {
                 })
                 .collect();
             let free = |subnet: &Ipv4Net| taken.iter().all(|other| !overlap(*other, *subnet));
-            // Against the plain search: the same answer, and the first one.
+            // Compare with a linear search: both must return the first free subnet.
             let plain = pool.subnets(length).unwrap().find(|subnet| free(subnet));
             prop_assert_eq!(choose_subnet(&[pool], length, &taken), plain);
         }
 
         #[test]
-        fn an_address_is_free_inside_and_neither_gateway_nor_broadcast(hosts in prop::collection::btree_set(0u32..64, 0..64), last in 0u32..64) {
+        fn address_is_free_in_range_and_neither_gateway_nor_broadcast(hosts in prop::collection::btree_set(0u32..64, 0..64), last in 0u32..64) {
             let subnet = net("10.1.2.0/26");
             let at = |host: u32| Ipv4Addr::from(u32::from(subnet.network()) + host);
             let mut taken: BTreeSet<Ipv4Addr> = hosts.iter().map(|&host| at(host)).collect();

@@ -1,4 +1,4 @@
-//! Selects the addresses and host ports of a container, from the state and from the ports that other processes use.
+//! Allocates a container's addresses and host ports, based on the state and on the ports that other processes use.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -21,8 +21,8 @@ impl State {
         self.networks.get(network).is_none_or(|network| network.settings.driver.is_bridge())
     }
 
-    /// The name of the host's end of a link to this interface; empty where the host has no end. `beside` are those of other
-    /// interfaces that are not in the state yet.
+    /// The name of this interface's host-side veth; empty if it has none. `beside` lists other interfaces that are not
+    /// in the state yet.
     pub(super) fn host_link(
         &self,
         prefix: &str,
@@ -39,13 +39,13 @@ impl State {
             let mut links = self.containers.values().flat_map(|entry| entry.record.host_links()).chain(beside);
             links.any(|link| link == name)
         };
-        // A bridge has one of the families.
+        // A bridge network has at least one address family.
         let address = endpoint.ipv6.map_or(Ipv6Addr::UNSPECIFIED, |part| part.net.addr());
         addressing::link_name6(prefix, address, is_taken)
             .ok_or_else(|| AttachError::NoLinkName { network: endpoint.network.clone() })
     }
 
-    /// The interface of a container on a network.
+    /// Allocates a container's endpoint on a network.
     pub(super) fn choose_endpoint(
         &self,
         id: &str,
@@ -84,7 +84,7 @@ impl State {
         let own = match (ipv4, ipv6) {
             (Some(part), _) => addressing::link_address(part.net.addr()),
             (None, Some(part)) => addressing::link_address_of(&part.net.addr().octets()),
-            // Without addresses what tells it from others is whose it is.
+            // Without an IP address, derive the MAC address from the container and the network.
             (None, None) => addressing::link_address_of(format!("{id} {network}").as_bytes()),
         };
         let mac = wanted.mac.unwrap_or(MacAddress(own));
@@ -129,7 +129,7 @@ impl State {
                 if wanted.is_some() && taken.contains(&address) {
                     return Err(AttachError::AddressTaken { network: network(), address: address.into() });
                 }
-                // It is within the subnet, whose length is therefore a valid one.
+                // The prefix length comes from the subnet, so it is valid.
                 let net = Ipv4Net::new_assert(address, subnet.prefix_len());
                 return Ok(Some(Ipv4Part { net, gateway }));
             }
@@ -175,7 +175,8 @@ impl State {
         self.none_chosen(record, wanted.map(IpAddr::V6), &all).map(|()| None)
     }
 
-    /// Why a family has no address to give: `Ok` if there is none and none is wanted. `tried`: where it was looked for.
+    /// Explains why no address of a family was allocated. `Ok` if the family is disabled and no address was requested.
+    /// `tried` lists the searched ranges.
     fn none_chosen(&self, record: &NetworkRecord, wanted: Option<IpAddr>, tried: &[String]) -> Result<(), AttachError> {
         let (network, subnets) = (record.name.clone(), tried.join(", "));
         match (wanted, tried.is_empty()) {
@@ -190,23 +191,23 @@ impl State {
         }
     }
 
-    /// These addresses were given out last.
+    /// Records these addresses as the most recently allocated.
     pub(super) fn note_given(&mut self, endpoint: &Endpoint) {
         if let Some(net) = endpoint.address {
             self.last.insert(IpNet::V4(net.trunc()), IpAddr::V4(net.addr()));
         } else if let Some(part) = endpoint.ipv6 {
-            // Beside IPv4 its place follows from the other address.
+            // With IPv4, the IPv6 offset derives from the IPv4 address.
             self.last.insert(IpNet::V6(part.net.trunc()), IpAddr::V6(part.net.addr()));
         }
     }
 
-    /// What the ports of a request mean for a container that got these interfaces.
+    /// Resolves the requested ports for a container with these endpoints.
     pub(super) fn ports_wanted(
         &self,
         record: &ContainerRecord,
         wanted: &[PortBinding],
     ) -> Result<Vec<Wanted>, ports::PortError> {
-        // Where its own addresses are reached, nothing leads from the host's ports to it.
+        // Host ports are not forwarded to a container whose own addresses are directly reachable.
         if !record.serving().all(|(endpoint, _)| self.is_bridge(&endpoint.network)) {
             return Ok(Vec::new());
         }
@@ -218,7 +219,7 @@ impl State {
         let plain = Family { translates: true };
         let leads = ipv4.map(|(leading, _)| leading).or(ipv6.map(|(leading, _)| leading));
         let families = match (ipv4, ipv6) {
-            // Without a network that leads outside a container's ports are only held.
+            // Without an externally connected network, the ports are only reserved.
             (None, None) => Families {
                 ipv4: Some(plain),
                 ipv6: Some(plain).filter(|_| {
@@ -236,7 +237,7 @@ impl State {
         ports::resolve(wanted, families)
     }
 
-    /// Holds a port of the host for each of them.
+    /// Reserves a host port for each entry.
     pub(super) fn hold_ports(&mut self, wanted: Vec<Wanted>) -> Result<Vec<PortBinding>, AttachError> {
         let mut resolved = Vec::new();
         for one in wanted {

@@ -1,40 +1,38 @@
-//! Pure. Servers of published UDP ports, and tracked connections that contradict them.
+//! Pure. Backends of published UDP ports, and detection of stale conntrack entries.
 //!
-//! The kernel applies rules only to the first packet of a connection. A client that keeps its socket would reach the old
-//! container forever, so its connection has to be deleted when the rules change.
+//! The kernel applies NAT rules only to the first packet of a flow. A client that keeps its socket would reach the old
+//! container forever, so its conntrack entry must be deleted when the rules change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-/// Who answers datagrams at published ports.
+/// The backends of published UDP ports.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DatagramServers {
-    /// By port of the host: the host's only address that it is published on (`None`: all of a family), and who answers.
+    /// By host port: the host address it is published on (`None`: all addresses of a family), and the backend.
     ports: BTreeMap<u16, BTreeSet<(Option<IpAddr>, SocketAddr)>>,
 }
 
-/// A tracked connection of datagrams.
+/// A UDP conntrack entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Flow {
-    /// Where the client sends to: an address of the host.
+    /// The original destination: an address of the host.
     pub asked: SocketAddr,
-    /// Who answers.
+    /// The source of the replies.
     pub answering: SocketAddr,
 }
 
 impl DatagramServers {
-    /// Adds one.
     pub fn add(&mut self, port: u16, host: Option<IpAddr>, server: SocketAddr) {
         self.ports.entry(port).or_default().insert((host, server));
     }
 
-    /// No port is published.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.ports.is_empty()
     }
 
-    /// Those that a datagram may be sent to. A port that is published at one address goes to nobody else there.
+    /// The possible backends for a destination. A port published on a specific address takes precedence there.
     fn at(&self, asked: SocketAddr) -> BTreeSet<SocketAddr> {
         let chosen = |host: Option<IpAddr>| {
             let all = self.ports.get(&asked.port()).into_iter().flatten();
@@ -46,8 +44,8 @@ impl DatagramServers {
     }
 }
 
-/// Whether a connection must be forgotten, now that the servers are `has` and no longer `had`: it leads elsewhere than the
-/// published port does, or to a server of a port that is published no more.
+/// Whether a flow must be deleted after the backends changed from `had` to `has`: it points to something other than the
+/// port's backends, or to a backend of a port that is no longer published.
 #[must_use]
 pub fn is_stale(flow: Flow, had: &DatagramServers, has: &DatagramServers) -> bool {
     let servers = has.at(flow.asked);
@@ -71,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn a_client_that_goes_on_sending_is_sent_to_who_serves_now() {
+    fn active_client_is_moved_to_the_current_backend() {
         let [none, old, new] =
             [&[][..], &[(53, None, "10.0.0.2:5353")], &[(53, None, "10.0.0.3:5353")]].map(|all| servers(all));
         let served_by_old = flow("192.0.2.1:53", "10.0.0.2:5353");
@@ -82,20 +80,20 @@ mod tests {
         assert!(is_stale(served_by_old, &none, &new), "of an earlier process");
         assert!(!is_stale(served_by_old, &old, &old));
         assert!(!is_stale(sent_before, &none, &none));
-        // One of several that may stay.
+        // A flow to one of several backends stays.
         let both = servers(&[(53, None, "10.0.0.2:5353"), (53, None, "10.0.0.3:5353")]);
         assert!(!is_stale(served_by_old, &old, &both));
     }
 
     #[test]
-    fn ports_of_the_hosts_own_are_left_alone() {
+    fn host_ports_are_left_alone() {
         let at_one = servers(&[(53, Some("192.0.2.1"), "10.0.0.2:53"), (53, None, "[fd00::2]:53")]);
         let none = DatagramServers::default();
         assert!(is_stale(flow("192.0.2.1:53", "192.0.2.1:53"), &none, &at_one));
         assert!(!is_stale(flow("127.0.0.53:53", "127.0.0.53:53"), &none, &at_one));
         assert!(!is_stale(flow("192.0.2.1:123", "192.0.2.1:123"), &none, &at_one));
         assert!(is_stale(flow("[2001:db8::1]:53", "[2001:db8::1]:53"), &none, &at_one));
-        // The rule for one address comes before that for all.
+        // The rule for a specific address takes precedence over the wildcard.
         let two = servers(&[(53, Some("192.0.2.1"), "10.0.0.2:53"), (53, None, "10.0.0.3:53")]);
         assert!(is_stale(flow("192.0.2.1:53", "10.0.0.3:53"), &none, &two));
         assert!(!is_stale(flow("192.0.2.9:53", "10.0.0.3:53"), &none, &two));

@@ -1,97 +1,93 @@
-//! Pure. Network drivers: a bridge of the host, or interfaces on an interface of the host.
+//! Pure. Network drivers: a host bridge, or sub-interfaces of a host interface.
 
 use serde::{Deserialize, Serialize};
 
 use super::request::{LONGEST_LINK_NAME, NetworkRecord};
 
-/// The VLANs that a link can be of: 0 and 4095 have meanings of their own (IEEE 802.1Q).
+/// Valid VLAN ids. 0 and 4095 are reserved (IEEE 802.1Q).
 const VLANS: std::ops::RangeInclusive<u16> = 1..=4094;
 
-/// The length of a network's id in the name of the parent that is made for it.
+/// Number of characters of the network id in the name of a generated parent interface.
 const SHORT_ID: usize = 12;
 
-/// What joins the containers of a network.
+/// How a network connects its containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Driver {
-    /// A bridge of the host, which leads outside by translation and routes.
+    /// A host bridge, with external connectivity through NAT and routing.
     #[default]
     Bridge,
-    /// Links on a link of the host: each container is a machine of its own beside the host, with its own link-layer address.
+    /// Sub-interfaces of a host interface. Each container appears as a separate machine with its own MAC address.
     Macvlan {
-        /// The link of the host; `None`: one is made that leads nowhere.
+        /// The host interface. `None`: a dummy interface is created.
         parent: Option<String>,
-        /// Whom they reach.
         mode: MacvlanMode,
     },
-    /// The same with the link-layer address of the host's link, for all of them.
+    /// Like macvlan, but all containers share the parent's MAC address.
     Ipvlan {
-        /// The link of the host; `None`: one is made that leads nowhere.
+        /// The host interface. `None`: a dummy interface is created.
         parent: Option<String>,
-        /// On which layer they are joined.
         mode: IpvlanMode,
-        /// Whom they reach.
         reach: IpvlanReach,
     },
 }
 
-/// Whom the containers of a macvlan network reach.
+/// Determines what the containers of a macvlan network can reach.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum MacvlanMode {
-    /// Each other and whatever is beyond the parent.
+    /// Other containers and the parent's network.
     #[default]
     Bridge,
-    /// Only what is beyond the parent.
+    /// Only the parent's network.
     Private,
-    /// What is beyond the parent, whose switch must send back what goes from one to another.
+    /// The parent's network. Its switch must hairpin traffic between containers.
     Vepa,
-    /// One container alone, which has the parent's traffic.
+    /// A single container receives the parent's traffic.
     Passthru,
 }
 
-/// On which layer the containers of an ipvlan network are joined.
+/// The network layer at which an ipvlan network operates.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IpvlanMode {
-    /// Frames: neighbours are found as on any Ethernet.
+    /// Frames are switched, with normal Ethernet neighbour discovery.
     #[default]
     L2,
-    /// Packets: the host's kernel routes, no broadcasts; others need routes to the containers.
+    /// The host's kernel routes packets, without broadcasts. Other machines need routes to the containers.
     L3,
-    /// The same, through the firewall and connection tracking of the host.
+    /// Like L3, but through the host's firewall and conntrack.
     L3s,
 }
 
-/// Whom the containers of an ipvlan network reach.
+/// Determines what the containers of an ipvlan network can reach.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IpvlanReach {
-    /// Each other and whatever is beyond the parent.
+    /// Other containers and the parent's network.
     #[default]
     Bridge,
-    /// Only what is beyond the parent.
+    /// Only the parent's network.
     Private,
-    /// What is beyond the parent, whose switch must send back what goes from one to another.
+    /// The parent's network. Its switch must hairpin traffic between containers.
     Vepa,
 }
 
-/// A link that is made to be a parent.
+/// A parent interface that is created on demand.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MadeParent {
-    /// One that leads nowhere.
+    /// A dummy interface without connectivity.
     Dummy,
-    /// A VLAN of a link of the host.
+    /// A VLAN on a host interface.
     Vlan {
-        /// That link.
+        /// The underlying interface.
         of: String,
-        /// The VLAN's number.
         id: u16,
     },
 }
 
 impl Driver {
-    /// As Docker writes it.
+    /// The driver name as Docker spells it.
     #[must_use]
     pub const fn as_str(&self) -> &'static str {
         match self {
@@ -101,13 +97,13 @@ impl Driver {
         }
     }
 
-    /// Whether the containers are on a bridge of the host, which publishes their ports.
+    /// Whether the containers are on a host bridge, which supports published ports.
     #[must_use]
     pub const fn is_bridge(&self) -> bool {
         matches!(self, Self::Bridge)
     }
 
-    /// The link of the host that was asked for.
+    /// The requested parent interface.
     #[must_use]
     pub fn parent(&self) -> Option<&str> {
         match self {
@@ -116,20 +112,20 @@ impl Driver {
         }
     }
 
-    /// Whether there is no router on the network: its default route leads through the interface alone.
+    /// Whether the network has no gateway, so that the default route only names the interface.
     #[must_use]
     pub const fn routes_by_interface(&self) -> bool {
         matches!(self, Self::Ipvlan { mode: IpvlanMode::L3 | IpvlanMode::L3s, .. })
     }
 
-    /// Whether only one container can be on the network.
+    /// Whether the network allows only one container.
     #[must_use]
     pub const fn is_for_one(&self) -> bool {
         matches!(self, Self::Macvlan { mode: MacvlanMode::Passthru, .. })
     }
 }
 
-/// The first thing of a parent that makes no sense, in the words of Docker where it has some.
+/// Validates the parent interface name. Uses Docker's messages where they exist.
 pub fn check(driver: &Driver) -> Result<(), String> {
     let Some(parent) = driver.parent() else { return Ok(()) };
     if parent == "lo" {
@@ -138,24 +134,25 @@ pub fn check(driver: &Driver) -> Result<(), String> {
     let plain = |character: char| character.is_ascii_graphic() && !matches!(character, '/' | ':');
     if parent.is_empty() || parent.len() > LONGEST_LINK_NAME || !parent.chars().all(plain) || parent.starts_with('.') {
         return Err(format!(
-            "the parent `{parent}` is not possible: expected the name of a link of this host, 1 to {LONGEST_LINK_NAME} characters without `/`, `:` and spaces"
+            "invalid parent `{parent}`: expected the name of an interface on this host, 1 to {LONGEST_LINK_NAME} \
+             characters without `/`, `:` or spaces"
         ));
     }
     Ok(())
 }
 
-/// The name of the parent that is made for a network without one.
+/// The name of the dummy interface created for a network without a parent.
 pub fn dummy_name(id: &str) -> String {
     format!("dm-{}", id.chars().take(SHORT_ID).collect::<String>())
 }
 
-/// What a parent that is not there is to be made of: `eth0.10` is VLAN 10 of `eth0`.
+/// Parses the name of a missing parent as a VLAN: `eth0.10` is VLAN 10 on `eth0`.
 ///
 /// # Errors
-/// Why nothing can be made for this name.
+/// Fails if the name does not denote a valid VLAN.
 pub fn vlan_of(parent: &str) -> Result<MadeParent, String> {
     let Some((of, id)) = parent.rsplit_once('.').filter(|(of, _)| !of.is_empty()) else {
-        return Err("a link that is to be made is a VLAN of another, such as eth0.10".to_owned());
+        return Err("only VLAN interfaces, such as eth0.10, can be created automatically".to_owned());
     };
     match id.parse::<u16>() {
         Ok(number) if VLANS.contains(&number) && number.to_string() == id => {
@@ -165,8 +162,8 @@ pub fn vlan_of(parent: &str) -> Result<MadeParent, String> {
     }
 }
 
-/// Why a parent cannot be shared with the networks that have it already, in Docker's words. Networks of macvlan can share
-/// one, but for the mode that wants it alone; those of ipvlan cannot.
+/// Checks that a parent can be shared with the networks that already use it, with Docker's messages. Macvlan networks
+/// can share a parent except in passthru mode; ipvlan networks cannot.
 pub fn check_shared<'a>(
     driver: &Driver,
     parent: &str,
@@ -208,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vlan_is_told_by_its_name() {
+    fn vlan_is_parsed_from_its_name() {
         assert_eq!(vlan_of("eth0.10"), Ok(MadeParent::Vlan { of: "eth0".to_owned(), id: 10 }));
         assert_eq!(vlan_of("a.b.4094"), Ok(MadeParent::Vlan { of: "a.b".to_owned(), id: 4094 }));
         for (wrong, text) in [
@@ -225,17 +222,19 @@ mod tests {
     }
 
     #[test]
-    fn parents_that_make_no_sense() {
+    fn invalid_parents_are_rejected() {
         let on = |parent: &str| Driver::Macvlan { parent: Some(parent.to_owned()), mode: MacvlanMode::Bridge };
         check(&on("eth0.10")).unwrap();
         check(&Driver::Bridge).unwrap();
-        for (wrong, text) in [("lo", "loopback interface is not"), ("a/b", "the parent `a/b`"), ("", "the parent ``")] {
+        for (wrong, text) in
+            [("lo", "loopback interface is not"), ("a/b", "invalid parent `a/b`"), ("", "invalid parent ``")]
+        {
             assert!(check(&on(wrong)).unwrap_err().contains(text), "{wrong}");
         }
     }
 
     #[test]
-    fn who_can_share_a_parent() {
+    fn parent_sharing_depends_on_driver_and_mode() {
         let having = |driver: Driver| NetworkRecord {
             settings: NetworkSettings { driver, ..NetworkSettings::default() },
             ..NetworkRecord::new("old", "eth0", "10.0.0.0/24".parse().unwrap(), "10.0.0.1".parse().unwrap())

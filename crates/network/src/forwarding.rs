@@ -1,4 +1,4 @@
-//! Kernel settings for the traffic of containers.
+//! Sysctls for container traffic.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -10,44 +10,40 @@ use super::kernel;
 use super::kernel::settings::pass_on_ipv6;
 use super::networks::Networks;
 
-/// Whether the host passes packets on between its links, by family.
+/// The IP forwarding sysctls, by address family.
 const FORWARDING: [&str; 2] = ["/proc/sys/net/ipv4/ip_forward", "/proc/sys/net/ipv6/conf/all/forwarding"];
 
-/// Another one after each start of the host.
+/// Changes with every boot.
 const BOOT: &str = "/proc/sys/kernel/random/boot_id";
 
-/// The links whose neighbours the host is no router for, by family: it passed nothing on before its containers needed it.
+/// The links from which the host must not forward, by family: forwarding was disabled before containers needed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedLinks {
-    /// None where the host was a router already.
+    /// Empty if the host was already a router.
     pub ipv4: BTreeSet<ClosedLink>,
-    /// The same of IPv6.
     pub ipv6: BTreeSet<ClosedLink>,
 }
 
-/// A link of the host.
+/// A host interface.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct ClosedLink {
-    /// Its name.
     pub name: String,
-    /// Whether it is a bridge.
     pub is_bridge: bool,
 }
 
-/// What was found when the first daemon started after the host did. Later ones find what that one has changed.
+/// The forwarding state found by the first daemon after boot. Later daemons would only see what the first one changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundForwarding {
-    /// After which start of the host.
+    /// The boot id.
     pub boot: String,
-    /// The links.
     pub closed: ClosedLinks,
 }
 
 impl FoundForwarding {
-    /// As it was noted, if that was since the host's start; else as it is now, with these links.
+    /// Returns the saved state if it is from this boot, otherwise the current state with these links.
     ///
     /// # Errors
-    /// When the kernel's settings cannot be read.
+    /// Fails if the sysctls cannot be read.
     pub fn look(noted: Option<Self>, links: impl FnOnce() -> BTreeSet<ClosedLink>) -> io::Result<Self> {
         let boot = fs::read_to_string(BOOT)?.trim().to_owned();
         if let Some(noted) = noted.filter(|noted| noted.boot == boot) {
@@ -61,16 +57,19 @@ impl FoundForwarding {
 }
 
 impl Networks {
-    /// The links whose neighbours the host is no router for.
+    /// The links from which the host must not forward.
     pub(super) fn closed(&self) -> &ClosedLinks {
         static NONE: ClosedLinks = ClosedLinks { ipv4: BTreeSet::new(), ipv6: BTreeSet::new() };
         self.closed.get().unwrap_or(&NONE)
     }
 
-    /// Finds out for whom the host was no router before its containers needed it to pass packets on.
+    /// Determines the links from which the host did not forward before containers needed IP forwarding.
     pub(super) fn close_links(&self) {
         let links = kernel::other_links(&self.config.prefix).unwrap_or_else(|error| {
-            tracing::warn!(error = stack_faults::full_text(&error), "neighbours may pass this host to others");
+            tracing::warn!(
+                error = stack_faults::full_text(&error),
+                "could not list the host's links; neighbours may be able to route through this host"
+            );
             BTreeSet::new()
         });
         let noted = self.records.forwarding();
@@ -81,55 +80,46 @@ impl Networks {
                 {
                     tracing::warn!(
                         error = stack_faults::full_text(&error),
-                        "the next daemon takes the host for a router"
+                        "could not save the forwarding state; the next daemon will treat the host as a router"
                     );
                 }
                 let _ = self.closed.set(found.closed);
             }
-            Err(error) => tracing::warn!(%error, "it is not known whether this host was a router"),
+            Err(error) => tracing::warn!(%error, "could not determine whether IP forwarding was already enabled"),
         }
     }
 }
 
-/// A setting of the host that could not be made.
+/// A sysctl could not be set.
 #[derive(Debug, thiserror::Error)]
-#[error("write `{value}` to {path}; set it on the host if stackd may not")]
+#[error("write `{value}` to {path}; set it on the host if stackd lacks permission")]
 pub struct SettingError {
-    /// The file under `/proc/sys`.
     pub path: String,
-    /// What it should hold.
     pub value: &'static str,
-    /// The cause.
     pub source: io::Error,
 }
 
-/// Lets the host pass packets on between its links.
-///
-/// # Errors
-/// When it is off and cannot be set on.
+/// Enables IP forwarding.
 pub fn enable_forwarding() -> Result<(), SettingError> {
     let [ipv4, _] = FORWARDING;
     set(ipv4.to_owned(), "1")
 }
 
-/// Lets packets from 127.0.0.1 leave through a bridge, so that published ports answer there. What comes in through the
-/// bridge with such an address is dropped by the ruleset.
-///
-/// # Errors
-/// When it is off and cannot be set on.
+/// Enables `route_localnet` on a bridge so that published ports work on 127.0.0.1. The ruleset drops incoming packets
+/// with loopback addresses on the bridge.
 pub fn route_loopback(bridge: &str) -> Result<(), SettingError> {
     set(format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")
 }
 
-/// No duplicate address detection on a bridge. While it goes on for the bridge's own link-local address, which takes up to two
-/// seconds from the first container on, the host asks for no neighbour there: the first connections would fail.
+/// Disables duplicate address detection on a bridge. It takes up to two seconds for the bridge's link-local address
+/// once the first container starts. The host sends no neighbour solicitations meanwhile, so the first connections would
+/// fail.
 pub(crate) const NO_DETECTION: &str = "0";
 
-/// Lets the host pass IPv6 packets on between its links, and a bridge have IPv6 addresses without taking routes from what its
-/// containers say.
+/// Enables IPv6 forwarding, and enables IPv6 on a bridge without accepting router advertisements from its containers.
 ///
 /// # Errors
-/// When a setting is another and cannot be changed, or the kernel has no IPv6.
+/// Fails if a sysctl cannot be changed or the kernel has no IPv6.
 pub fn enable_ipv6(bridge: &str) -> Result<(), SettingError> {
     set(format!("/proc/sys/net/ipv6/conf/{bridge}/accept_ra"), "0")?;
     set(format!("/proc/sys/net/ipv6/conf/{bridge}/accept_dad"), NO_DETECTION)?;
@@ -142,7 +132,7 @@ pub fn enable_ipv6(bridge: &str) -> Result<(), SettingError> {
 }
 
 fn set(path: String, value: &'static str) -> Result<(), SettingError> {
-    // Read first: where it is right already, a read-only /proc/sys does no harm.
+    // Read first, so that a read-only /proc/sys is fine if the value is already correct.
     if fs::read_to_string(&path).is_ok_and(|present| present.trim() == value) {
         return Ok(());
     }

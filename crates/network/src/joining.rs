@@ -1,7 +1,7 @@
 //! Connects running containers to networks and disconnects them.
 //!
-//! The record is written before the kernel changes. Default route and published ports derive from the records, so they follow the
-//! network that leads after the change.
+//! The record is saved before the kernel is changed. The default route and published ports derive from the records, so
+//! they move to whichever network is primary after the change.
 
 use std::fs::File;
 
@@ -14,10 +14,10 @@ use crate::overlay::OverlayEndpoint;
 use stack_faults::crash_point;
 
 impl Networks {
-    /// Puts a container that runs onto one more network.
+    /// Connects a running container to an additional network.
     ///
     /// # Errors
-    /// Why it cannot be; the container is then where it was.
+    /// On failure, the container's networks are unchanged.
     pub async fn connect(&self, id: &str, netns: &File, wanted: &NetworkEndpoint) -> Result<Endpoint, AttachError> {
         let on = self.usable_network(&wanted.name).await?;
         let record = self.decide_joining(id, wanted)?;
@@ -26,7 +26,7 @@ impl Networks {
         let index = record.attachment.endpoints.len().saturating_sub(1);
         let made = async {
             if let Some(mut plan) = self.link_plan(&record, index) {
-                // With the other networks there may be a route already: it is set as a whole below.
+                // Other networks may already have added a route. The default route is set below.
                 plan.routes.clear();
                 if plan.driver.is_bridge() {
                     kernel::make_link(netns, &plan, on)?;
@@ -41,7 +41,7 @@ impl Networks {
         };
         if let Err(source) = made.await {
             if let Err(failures) = self.disconnect(id, Some(netns), &wanted.name).await {
-                tracing::warn!(%failures, id, "an attempt to connect a container left something behind");
+                tracing::warn!(%failures, id, "could not clean up after a failed container connect");
             }
             return Err(AttachError::Kernel { id: id.to_owned(), source });
         }
@@ -60,7 +60,7 @@ impl Networks {
         }
         let given: Vec<&str> = record.attachment.endpoints.iter().map(|endpoint| endpoint.interface.as_str()).collect();
         let endpoint = state.choose_endpoint(id, wanted, wanted.interface_beside(&given))?;
-        // Records of older engines have no settings, and those of any may lack aliases.
+        // Records from older engines have no sysctls, and any record may lack aliases.
         record.sysctls.resize(record.attachment.endpoints.len(), Vec::new());
         record.aliases.resize(record.attachment.endpoints.len(), Vec::new());
         record.links.push(state.host_link(&self.config.prefix, &endpoint, &record.links)?);
@@ -73,10 +73,10 @@ impl Networks {
         Ok(record)
     }
 
-    /// Takes a container off one network. One that is not on it is no error. Without a namespace it does not run any more.
+    /// Disconnects a container from one network. Idempotent. `netns` is `None` if the container has stopped.
     ///
     /// # Errors
-    /// Everything that did not work; the rest was done.
+    /// Continues past failures and returns them all.
     pub async fn disconnect(&self, id: &str, netns: Option<&File>, network: &str) -> Result<(), Failures> {
         let mut failures: Vec<Failure> = Vec::new();
         let (before, interface, link) = {
@@ -86,9 +86,9 @@ impl Networks {
             let Some((endpoint, link)) = pairs.find(|(endpoint, _)| endpoint.network == network) else { return Ok(()) };
             (entry.record.clone(), endpoint.interface.clone(), link.clone())
         };
-        // The link goes before the record that knows of it: after a crash between the two it is taken away again.
+        // Delete the link before its record, so that a crash in between only repeats the deletion.
         let deleted = match netns {
-            // It goes with the container's namespace.
+            // The link is destroyed with the container's namespace.
             None if link.is_empty() => Ok(()),
             Some(netns) if link.is_empty() => kernel::delete_child(netns, &interface),
             _ => kernel::delete_link(&link),
@@ -114,13 +114,13 @@ impl Networks {
         for (_, address) in before.serving().filter(|(_, address)| !stays.contains(address)) {
             failures.extend(kernel::forget_connections(address).err().map(Failure::from));
         }
-        all_or(|| format!("could not take container {id} off the network {network}"), failures)
+        all_or(|| format!("could not disconnect container {id} from the network {network}"), failures)
     }
 
-    /// Lets a container that is attached be known by another name.
+    /// Renames an attached container.
     ///
     /// # Errors
-    /// When it cannot be written down; the name is published all the same.
+    /// Fails if the record cannot be saved; the new name is still published.
     pub fn rename(&self, id: &str, name: &str) -> Result<(), RecordError> {
         let record = {
             let mut state = self.lock();
@@ -132,10 +132,10 @@ impl Networks {
         self.records.put_container(&record)
     }
 
-    /// Changes what is kept of a container's interfaces on networks between hosts.
+    /// Updates the stored overlay endpoints of a container.
     ///
     /// # Errors
-    /// When it cannot be written down; what is in memory is changed all the same.
+    /// Fails if the record cannot be saved; the in-memory state is still updated.
     pub fn note_between(&self, id: &str, change: impl FnOnce(&mut Vec<OverlayEndpoint>)) -> Result<(), RecordError> {
         let record = {
             let mut state = self.lock();
@@ -146,10 +146,7 @@ impl Networks {
         self.records.put_container(&record)
     }
 
-    /// The networks whose links to a container are not there, though its record has them.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// The networks in a container's record whose links are missing.
     pub fn without_links(&self, id: &str, netns: &File) -> Result<Vec<String>, KernelError> {
         let recorded: Vec<(Endpoint, String)> = {
             let state = self.lock();
@@ -170,10 +167,7 @@ impl Networks {
         Ok(missing)
     }
 
-    /// Sets the default route of a container as its record has it.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Sets a container's default route from its record.
     pub async fn settle_route(&self, id: &str, netns: &File) -> Result<(), KernelError> {
         let record = self.lock().containers.get(id).map(|entry| entry.record.clone());
         match record {
@@ -182,9 +176,9 @@ impl Networks {
         }
     }
 
-    /// The default route and the published ports follow the network that leads now.
+    /// Moves the default route and the published ports to the current primary network.
     async fn follow(&self, netns: &File, record: &ContainerRecord) -> Result<(), KernelError> {
-        // Where no network of this host leads outside, one between hosts may.
+        // If no local network has external connectivity, an overlay network may provide it.
         let by_between = |is_ipv6: bool| {
             let mut ways =
                 record.attachment.between.iter().flat_map(|endpoint| {
@@ -203,7 +197,7 @@ impl Networks {
     }
 }
 
-/// The same container off one network.
+/// Returns a copy of the record without this network.
 fn without(record: &ContainerRecord, network: &str) -> ContainerRecord {
     let mut left = ContainerRecord {
         attachment: Attachment { endpoints: Vec::new(), ..record.attachment.clone() },

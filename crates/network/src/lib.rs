@@ -1,8 +1,8 @@
-//! Networks of one host, overlay networks, name server and encryption.
+//! Host-local networks, overlay networks, DNS and encryption.
 //!
-//! [`Networks`] stores the decisions for each container, and makes the kernel match them. `request` has the types; `addressing`,
-//! `ports` and `ruleset` decide (pure); `kernel` acts; `records` and `reservation` keep files and ports; `loopback` relays. The
-//! networks `none` and `host` need nothing from here.
+//! [`Networks`] stores each container's allocations and reconciles the kernel with them. `request` has the types;
+//! `addressing`, `ports` and `ruleset` hold the pure logic; `kernel` applies it; `records` and `reservation` manage
+//! files and ports; `loopback` has the relays. The networks `none` and `host` do not use this crate.
 
 mod access;
 mod addressing;

@@ -1,8 +1,8 @@
-//! Published ports on the host's loopback addresses, where rules cannot forward: from `::1`, because the kernel has
-//! `route_localnet` only for IPv4, and from 127.0.0.1 to a container without IPv4.
+//! Relays for published ports on loopback addresses that NAT cannot forward: from `::1`, because `route_localnet`
+//! exists only for IPv4, and from 127.0.0.1 to a container without IPv4.
 //!
-//! A relay listens on the loopback address at a port from the kernel, and the rules redirect the published port to it. So only
-//! the host reaches it, and the published port stays reserved. Relays and their connections end with this process.
+//! A relay listens on an ephemeral port of the loopback address, and the rules redirect the published port to it. Only
+//! the host can reach it, and the published port stays reserved. Relays and their connections end with this process.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
@@ -19,40 +19,40 @@ use super::request::{ContainerRecord, NetworkRecord};
 use super::streams;
 use stack_oci::Protocol;
 
-/// The most connections of one published port; further ones wait to be accepted.
+/// Maximum connections per published port. Further ones wait in the backlog.
 const CONNECTIONS: usize = 4096;
-/// The most senders of datagrams that one published port knows; the datagrams of further ones are dropped.
+/// Maximum UDP clients per published port. Packets from further clients are dropped.
 const SENDERS: usize = 1024;
-/// A container that does not accept in this time is passed over.
+/// Connect timeout, after which the next container is tried.
 const CONNECT: Duration = Duration::from_secs(5);
-/// After an error of a socket that is no client's doing.
+/// Delay after a socket error that no client caused.
 const RESPITE: Duration = Duration::from_millis(100);
-/// A sender of datagrams that hears nothing for so long is forgotten, as Docker's proxy does; its next one begins anew.
+/// Idle timeout for a UDP client, as in Docker's proxy. Its next packet starts a new session.
 const SILENCE: Duration = Duration::from_secs(90);
-/// The largest datagram.
+/// Maximum UDP packet size.
 const DATAGRAM: usize = 65_535;
 
-/// A published port at an address of the host's loopback.
+/// A published port on a loopback address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct At {
     /// TCP or UDP.
     pub protocol: Protocol,
     /// `::1`, or an address of 127.0.0.0/8.
     pub address: IpAddr,
-    /// As published.
+    /// The published port.
     pub port: u16,
 }
 
-/// Who serves it.
+/// The containers behind a published port.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Backends {
-    /// Who may be sent what is new.
+    /// Backends that may receive new connections.
     ready: Vec<SocketAddr>,
-    /// Whose connections go on.
+    /// Backends whose existing connections stay open.
     there: BTreeSet<SocketAddr>,
 }
 
-/// Pure. The relays that these containers need, on networks that are bridges.
+/// Pure. The relays that these containers need on bridge networks.
 #[must_use]
 pub fn wanted(networks: &[NetworkRecord], containers: &[ContainerRecord]) -> BTreeMap<At, Backends> {
     let bridges: BTreeSet<&str> = networks.iter().map(|network| network.name.as_str()).collect();
@@ -92,7 +92,7 @@ pub struct LoopbackRelays {
 
 #[derive(Debug)]
 struct Relay {
-    /// Where it listens.
+    /// The relay's listening port.
     port: u16,
     backends: watch::Sender<Backends>,
     listener: AbortHandle,
@@ -100,14 +100,13 @@ struct Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // What passes through it ends too, as nobody says any more who serves.
+        // This also closes the relayed connections, because the backends' watch channel closes.
         self.listener.abort();
     }
 }
 
 impl LoopbackRelays {
-    /// Starts, changes and ends relays. The ports at which those listen that have somebody to pass things on to, and what of it
-    /// did not work.
+    /// Starts, updates and stops relays. Returns the listening ports of the relays that have backends, and any errors.
     pub fn arrange(&self, wanted: BTreeMap<At, Backends>) -> (BTreeMap<At, u16>, Vec<(At, io::Error)>) {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         running.retain(|at, _| wanted.contains_key(at));
@@ -142,14 +141,14 @@ impl LoopbackRelays {
         (ports, failures)
     }
 
-    /// The ports at which relays listen that have somebody to pass things on to.
+    /// The listening ports of the relays that have backends.
     pub fn ports(&self) -> BTreeMap<At, u16> {
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let served = running.iter().filter(|(_, relay)| !relay.backends.borrow().ready.is_empty());
         served.map(|(at, relay)| (*at, relay.port)).collect()
     }
 
-    /// Ends all of them.
+    /// Stops all relays.
     pub fn end(&self) {
         self.running.lock().unwrap_or_else(PoisonError::into_inner).clear();
     }
@@ -186,7 +185,7 @@ async fn accept(listener: tokio::net::TcpListener, backends: watch::Receiver<Bac
         let client = match listener.accept().await {
             Ok((client, _)) => client,
             Err(error) => {
-                tracing::debug!(%error, "a relay of the loopback accepts no connection");
+                tracing::debug!(%error, "loopback relay could not accept a connection");
                 tokio::time::sleep(RESPITE).await;
                 continue;
             }
@@ -194,14 +193,14 @@ async fn accept(listener: tokio::net::TcpListener, backends: watch::Receiver<Bac
         let backends = backends.clone();
         tokio::spawn(async move {
             if let Err(error) = carry(client, backends).await {
-                tracing::debug!(%error, "a relayed connection of the loopback ended");
+                tracing::debug!(%error, "loopback relay connection ended");
             }
             drop(permit);
         });
     }
 }
 
-/// Carries one connection until both sides have ended it, or its container is not there any more.
+/// Relays one connection until both sides close it or its container is removed.
 async fn carry(mut client: TcpStream, mut backends: watch::Receiver<Backends>) -> io::Result<()> {
     let ready = turned(&backends.borrow().ready);
     let Some((mut served, to)) = connect(ready).await else {
@@ -211,12 +210,12 @@ async fn carry(mut client: TcpStream, mut backends: watch::Receiver<Backends>) -
     streams::prepare([&client, &served])?;
     tokio::select! {
         carried = tokio::io::copy_bidirectional(&mut client, &mut served) => carried.map(drop),
-        // Also when the relay itself is gone.
+        // Also fires when the relay is stopped.
         _ = backends.wait_for(|now| !now.there.contains(&to)) => Ok(()),
     }
 }
 
-/// Whom to try, in order, beginning anywhere.
+/// Rotates the backends to an arbitrary starting point.
 fn turned(ready: &[SocketAddr]) -> Vec<SocketAddr> {
     let mut all = ready.to_vec();
     if !all.is_empty() {
@@ -230,17 +229,17 @@ async fn connect(candidates: Vec<SocketAddr>) -> Option<(TcpStream, SocketAddr)>
     for to in candidates {
         match tokio::time::timeout(CONNECT, TcpStream::connect(to)).await {
             Ok(Ok(stream)) => return Some((stream, to)),
-            Ok(Err(error)) => tracing::debug!(container = %to, %error, "a container does not accept a connection"),
-            Err(_elapsed) => tracing::debug!(container = %to, "a container does not accept a connection in time"),
+            Ok(Err(error)) => tracing::debug!(container = %to, %error, "could not connect to a container"),
+            Err(_elapsed) => tracing::debug!(container = %to, "timed out connecting to a container"),
         }
     }
     None
 }
 
-/// Passes datagrams on, each sender's by a socket of its own, so that answers find their way.
+/// Relays UDP packets, using one socket per client so that responses can be routed back.
 async fn receive(socket: Arc<tokio::net::UdpSocket>, mut backends: watch::Receiver<Backends>) {
     let mut senders: HashMap<SocketAddr, (Arc<tokio::net::UdpSocket>, SocketAddr, AbortHandle)> = HashMap::new();
-    // Dropped with this, and all of them with it.
+    // Dropping the set aborts all of its tasks.
     let mut answering: JoinSet<SocketAddr> = JoinSet::new();
     let mut buffer = vec![0; DATAGRAM];
     loop {
@@ -248,12 +247,12 @@ async fn receive(socket: Arc<tokio::net::UdpSocket>, mut backends: watch::Receiv
             received = socket.recv_from(&mut buffer) => match received {
                 Ok(received) => received,
                 Err(error) => {
-                    tracing::debug!(%error, "a relay of the loopback receives no datagram");
+                    tracing::debug!(%error, "loopback relay could not receive a UDP packet");
                     tokio::time::sleep(RESPITE).await;
                     continue;
                 }
             },
-            // One that has been silent for long. One whose container is gone was taken out before.
+            // A client timed out. Clients of removed containers were already dropped.
             Some(Ok(silent)) = answering.join_next() => {
                 if senders.get(&silent).is_some_and(|(_, _, task)| task.is_finished()) {
                     senders.remove(&silent);
@@ -284,7 +283,7 @@ async fn receive(socket: Arc<tokio::net::UdpSocket>, mut backends: watch::Receiv
                 let by = match towards(to).await {
                     Ok(by) => Arc::new(by),
                     Err(error) => {
-                        tracing::debug!(container = %to, %error, "a relay of the loopback passes no datagram on");
+                        tracing::debug!(container = %to, %error, "loopback relay could not forward a UDP packet");
                         continue;
                     }
                 };
@@ -293,7 +292,7 @@ async fn receive(socket: Arc<tokio::net::UdpSocket>, mut backends: watch::Receiv
                 by
             }
         };
-        // What the container refuses is lost, as any datagram may be.
+        // Ignore send errors: UDP is lossy.
         let _ = by.send(buffer.get(..length).unwrap_or_default()).await;
     }
 }
@@ -305,7 +304,7 @@ async fn towards(to: SocketAddr) -> io::Result<tokio::net::UdpSocket> {
     Ok(socket)
 }
 
-/// Sends back what a container answers one sender, until there has been nothing for long; returns who that is.
+/// Relays a container's responses to one client until the idle timeout. Returns the client's address.
 async fn answer(socket: Arc<tokio::net::UdpSocket>, by: Arc<tokio::net::UdpSocket>, from: SocketAddr) -> SocketAddr {
     loop {
         match tokio::time::timeout(SILENCE, by.readable()).await {
@@ -313,11 +312,11 @@ async fn answer(socket: Arc<tokio::net::UdpSocket>, by: Arc<tokio::net::UdpSocke
             Ok(Err(_)) => tokio::time::sleep(RESPITE).await,
             Err(_elapsed) => return from,
         }
-        // Only while there is something to pass on: there may be many senders that are silent.
+        // Allocate only when there is data, since there may be many idle clients.
         let mut buffer = vec![0; DATAGRAM];
         match by.try_recv(&mut buffer) {
             Ok(length) => drop(socket.send_to(buffer.get(..length).unwrap_or_default(), from).await),
-            // That nobody listens there now; who comes later is found by the next datagram.
+            // Nothing is listening right now. The next packet will reach a new listener.
             Err(_) => tokio::task::yield_now().await,
         }
     }

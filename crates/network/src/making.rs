@@ -14,15 +14,15 @@ use super::request::{GatewayMode, Ipv6Part, LONGEST_LINK_NAME, NetworkRecord, Ne
 use super::telling::NetworkChange;
 use stack_faults::crash_point;
 
-/// The most bridges of an engine: their numbers are told from the addresses in link names by their length.
+/// Maximum number of bridges per engine. In link names, bridge numbers differ from addresses only by their length.
 const MOST_NETWORKS: u16 = 9999;
 
 impl Networks {
-    /// Makes a network with these settings.
+    /// Creates a network with these settings.
     ///
     /// # Errors
-    /// When there is one of this name, the settings make no sense or meet what the host has, or what did not work; nothing is
-    /// left of the attempt then.
+    /// Fails if the name is taken, the settings are invalid or conflict with the host, or a step fails. Partial work is
+    /// rolled back.
     pub async fn make_network(&self, name: &str, settings: &NetworkSettings) -> Result<NetworkRecord, NetworkError> {
         check(settings).map_err(|problem| NetworkError::Settings { problem })?;
         let network = {
@@ -36,14 +36,14 @@ impl Networks {
         };
         if let Err(error) = self.make_host_link(&network).await {
             if let Err(left) = self.remove_network(name).await {
-                tracing::warn!(%left, name, "an attempt to make a network left something behind");
+                tracing::warn!(%left, name, "could not clean up after failing to create a network");
             }
             return Err(error);
         }
         Ok(network)
     }
 
-    /// Chooses what was not asked for and writes it down. The caller holds `shaping`.
+    /// Fills in the unspecified settings and saves the record. The caller holds `shaping`.
     pub(super) fn decide_network(
         &self,
         name: &str,
@@ -68,8 +68,7 @@ impl Networks {
             }
             None => false,
         };
-        // The routes of a bridge that is there are those of the network to be; and what is beyond a parent is what a network
-        // of it is part of.
+        // The routes of an existing bridge or parent interface belong to the new network, so they are not conflicts.
         let of_networks = taken.len();
         if !found_bridge {
             taken.extend(routes);
@@ -135,7 +134,7 @@ impl Networks {
     }
 }
 
-/// The first thing that makes no sense, in the words of Docker where it has some.
+/// Validates the settings. Uses Docker's messages where they exist.
 pub(super) fn check(settings: &NetworkSettings) -> Result<(), String> {
     driver::check(&settings.driver)?;
     if let Some(bridge) = &settings.bridge {
@@ -146,18 +145,19 @@ pub(super) fn check(settings: &NetworkSettings) -> Result<(), String> {
             || bridge.starts_with('.')
         {
             return Err(format!(
-                "the bridge name `{bridge}` is not possible: expected 1 to {LONGEST_LINK_NAME} characters without `/`, `:` and spaces"
+                "invalid bridge name `{bridge}`: expected 1 to {LONGEST_LINK_NAME} characters without `/`, `:` or \
+                 spaces"
             ));
         }
     }
     if let Some(mtu) = settings.mtu
         && !(68..=65535).contains(&mtu)
     {
-        return Err(format!("an MTU of {mtu} bytes is not possible: expected 68 to 65535"));
+        return Err(format!("invalid MTU of {mtu} bytes: expected 68 to 65535"));
     }
     for (mode, family) in [(settings.gateway_mode4, "ipv4"), (settings.gateway_mode6, "ipv6")] {
         if mode == GatewayMode::Isolated && !settings.internal {
-            return Err(format!("the gateway mode `isolated` of {family} is for internal networks: add `--internal`"));
+            return Err(format!("the {family} gateway mode `isolated` requires an internal network: add `--internal`"));
         }
     }
     let (has_ipv4, has_ipv6) = (!settings.without_ipv4, settings.ipv6);
@@ -165,9 +165,9 @@ pub(super) fn check(settings: &NetworkSettings) -> Result<(), String> {
         return Err("an IPv6 subnet or gateway mode needs a network with IPv6: add `--ipv6`".to_owned());
     }
     if !has_ipv4 && (settings.subnet.is_some() || settings.gateway_mode4 != GatewayMode::Nat) {
-        return Err("an IPv4 subnet or gateway mode needs a network with IPv4: leave `--ipv4=false` out".to_owned());
+        return Err("an IPv4 subnet or gateway mode needs a network with IPv4: remove `--ipv4=false`".to_owned());
     }
-    // Frames need no addresses; a bridge of the host and the third layer do.
+    // Layer 2 networks work without IP addresses; host bridges and layer 3 networks do not.
     if !has_ipv4 && !has_ipv6 && (settings.driver.is_bridge() || settings.driver.routes_by_interface()) {
         return Err("IPv4 or IPv6 must be enabled".to_owned());
     }
@@ -191,7 +191,7 @@ pub(super) fn check(settings: &NetworkSettings) -> Result<(), String> {
     check_pool(&ipv6, settings)
 }
 
-/// The subnets after the first of their family.
+/// Validates the secondary subnets of each family.
 fn check_further(settings: &NetworkSettings) -> Result<(), String> {
     if settings.driver.is_bridge() && !settings.further.is_empty() {
         return Err("bridge driver doesn't support multiple subnets".to_owned());
@@ -201,10 +201,10 @@ fn check_further(settings: &NetworkSettings) -> Result<(), String> {
     for further in &settings.further {
         let subnet = further.subnet;
         if !seen.iter().any(|other| other.addr().is_ipv6() == subnet.addr().is_ipv6()) {
-            return Err(format!("the subnet {subnet} is a further one of a family that has no first one"));
+            return Err(format!("the secondary subnet {subnet} has no primary subnet of the same family"));
         }
         if let Some(other) = seen.iter().find(|other| addressing::meet(**other, subnet)) {
-            return Err(format!("the subnets {other} and {subnet} of one network overlap"));
+            return Err(format!("the network's subnets {other} and {subnet} overlap"));
         }
         seen.push(subnet);
         check_pool(
@@ -212,7 +212,7 @@ fn check_further(settings: &NetworkSettings) -> Result<(), String> {
                 subnet: Some(subnet),
                 range: further.range,
                 gateway: further.gateway,
-                // They are looked at with the first subnet.
+                // Auxiliary addresses are checked with the primary subnet.
                 auxiliary: Vec::new(),
                 longest: if subnet.addr().is_ipv6() { LONGEST6 } else { LONGEST },
             },
@@ -224,10 +224,10 @@ fn check_further(settings: &NetworkSettings) -> Result<(), String> {
 
 /// The longest prefix of a subnet that leaves room for a gateway and a container.
 const LONGEST: u8 = 31;
-/// The same of IPv6.
+/// The same limit for IPv6.
 const LONGEST6: u8 = 126;
 
-/// What is said of one family.
+/// The address settings of one family.
 struct Pool {
     subnet: Option<IpNet>,
     range: Option<IpNet>,
@@ -240,7 +240,7 @@ struct Pool {
 fn check_pool(pool: &Pool, settings: &NetworkSettings) -> Result<(), String> {
     let Some(subnet) = pool.subnet else {
         if pool.range.is_some() || pool.gateway.is_some() || !pool.auxiliary.is_empty() {
-            return Err("an ip-range, a gateway or an auxiliary address needs a subnet that it is part of".to_owned());
+            return Err("an ip-range, a gateway or an auxiliary address requires a subnet that contains it".to_owned());
         }
         return Ok(());
     };
@@ -294,7 +294,7 @@ mod tests {
     use crate::request::FurtherSubnet;
 
     #[test]
-    fn settings_that_make_no_sense() {
+    fn invalid_settings_are_rejected() {
         let settings = |subnet: &str, range: &str, gateway: &str| NetworkSettings {
             subnet: subnet.parse().ok(),
             range: range.parse().ok(),
@@ -325,7 +325,7 @@ mod tests {
         check(&settings("10.9.0.0/31", "", "")).unwrap();
         check(&settings("10.9.0.0/16", "10.9.4.0/24", "10.9.255.254")).unwrap();
         for (wrong, text) in [
-            (settings("", "10.9.0.0/24", ""), "needs a subnet"),
+            (settings("", "10.9.0.0/24", ""), "requires a subnet"),
             (settings("10.9.0.1/24", "", ""), "invalid subnet 10.9.0.1/24: it should be 10.9.0.0/24"),
             (settings("10.9.0.0/32", "", ""), "no room"),
             (settings("10.9.0.0/24", "10.8.0.0/25", ""), "doesn't contain ip-range"),
@@ -335,16 +335,13 @@ mod tests {
             (with_ipv6("fd00::1/64", ""), "it should be fd00::/64"),
             (with_ipv6("fd00::/127", ""), "no room"),
             (with_ipv6("fd00::/64", "fd00::"), "invalid gateway fd00::"),
-            (with_ipv6("", "fd00::1"), "needs a subnet"),
+            (with_ipv6("", "fd00::1"), "requires a subnet"),
             (NetworkSettings { ipv6: false, ..with_ipv6("fd00::/64", "") }, "add `--ipv6`"),
-            (NetworkSettings { without_ipv4: true, ..settings("10.9.0.0/24", "", "") }, "leave `--ipv4=false` out"),
+            (NetworkSettings { without_ipv4: true, ..settings("10.9.0.0/24", "", "") }, "remove `--ipv4=false`"),
             (NetworkSettings { without_ipv4: true, ..settings("", "", "") }, "IPv4 or IPv6 must be enabled"),
             (with_further("", &["10.9.1.0/24"], Driver::Bridge), "doesn't support multiple subnets"),
-            (with_further("", &["10.9.1.0/24"], macvlan()), "has no first one"),
-            (
-                with_further("10.9.0.0/16", &["10.9.1.0/24"], macvlan()),
-                "10.9.0.0/16 and 10.9.1.0/24 of one network overlap",
-            ),
+            (with_further("", &["10.9.1.0/24"], macvlan()), "has no primary subnet"),
+            (with_further("10.9.0.0/16", &["10.9.1.0/24"], macvlan()), "10.9.0.0/16 and 10.9.1.0/24 overlap"),
             (with_further("10.9.0.0/24", &["10.9.1.1/24"], macvlan()), "it should be 10.9.1.0/24"),
             (NetworkSettings { gateway_mode4: GatewayMode::Isolated, ..settings("", "", "") }, "add `--internal`"),
             (NetworkSettings { bridge: Some("a/b".to_owned()), ..settings("", "", "") }, "bridge name `a/b`"),

@@ -5,13 +5,13 @@ use std::net::IpAddr;
 use super::request::{ContainerRecord, NetworkRecord};
 use crate::dns::{EndpointNames, NetworkNames};
 
-/// The network that containers are on that name none. Nothing has a name there, and its containers ask the host's servers.
+/// The default network. It has no DNS names, and its containers use the host's nameservers.
 pub const USUAL_NETWORK: &str = "bridge";
 
-/// The length of an id's short form.
+/// Length of a short container id.
 const SHORT_ID: usize = 12;
 
-/// The names on each network that has names: a container's name, its short id, its host name and its aliases.
+/// The DNS names on each network except the default: a container's name, short id, hostname and aliases.
 #[must_use]
 pub fn names<'a>(
     networks: impl Iterator<Item = &'a NetworkRecord>,
@@ -48,7 +48,7 @@ mod tests {
     use crate::request::{Attachment, Endpoint, Ipv6Part};
 
     #[test]
-    fn a_container_has_its_names_on_each_network_but_the_usual_one() {
+    fn container_has_names_on_every_network_except_the_default() {
         let network = |name: &str, subnet: &str, gateway: &str| {
             NetworkRecord::new(name, "b", subnet.parse().unwrap(), gateway.parse().unwrap())
         };

@@ -1,7 +1,8 @@
-//! The networks of this host: state, and reconciliation with the kernel.
+//! This host's networks: state, and reconciliation with the kernel.
 //!
-//! A short lock protects the decision for a container. It is stored before the kernel changes, so a crash leaves a record for the
-//! clean-up. The ruleset is a function of the whole state; one of several concurrent callers replaces it for all.
+//! A container's allocations are made under a short lock and saved before the kernel is changed, so a crash leaves a
+//! record to clean up from. The ruleset is a function of the whole state; one of several concurrent callers applies it
+//! for all.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -35,9 +36,9 @@ use crate::dns::{Directory, Layer};
 use stack_faults::crash_point;
 use stack_oci::Protocol;
 
-/// Of bridges on a host without a default route, in bytes.
+/// Bridge MTU in bytes on a host without a default route.
 const USUAL_MTU: u32 = 1500;
-/// The most that a bridge can have, in bytes.
+/// Maximum bridge MTU in bytes.
 const LARGEST_MTU: u32 = 65_535;
 
 /// The networks of this host.
@@ -46,15 +47,15 @@ pub struct Networks {
     pub(super) config: NetworkConfig,
     pub(super) records: Records,
     state: Mutex<State>,
-    /// Held while a network is made or removed, so that two callers do not choose the same subnet.
+    /// Held while a network is created or removed, so that two callers cannot choose the same subnet.
     pub(super) shaping: tokio::sync::Mutex<()>,
-    /// The ruleset that the kernel has.
+    /// The ruleset currently in the kernel.
     applied: tokio::sync::Mutex<Option<Table>>,
-    /// The links whose neighbours the host is no router for; known from [`Networks::adopt`] on.
+    /// The links from which the host must not forward. Set by [`Networks::adopt`].
     pub(super) closed: OnceLock<ClosedLinks>,
-    /// Published ports at the host's loopback, where rules do not lead to containers.
+    /// Relays for published loopback ports that NAT cannot forward.
     relays: LoopbackRelays,
-    /// Where the names of containers are published, once somebody asks for that.
+    /// The DNS directory that container names are published in, once set.
     directory: OnceLock<Arc<Directory>>,
     pub(super) teller: Teller,
 }
@@ -64,7 +65,7 @@ pub(super) struct State {
     pub(super) networks: BTreeMap<String, NetworkRecord>,
     pub(super) containers: BTreeMap<String, Entry>,
     pub(super) templates: BTreeMap<String, NetworkTemplate>,
-    /// The address given out last, by subnet.
+    /// The most recently allocated address, by subnet.
     pub(super) last: BTreeMap<IpNet, IpAddr>,
     pub(super) reservations: Reservations,
     warnings: Vec<String>,
@@ -73,24 +74,24 @@ pub(super) struct State {
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) record: ContainerRecord,
-    /// Its links are made, so that its ports can be served.
+    /// The container's links exist, so its ports can be served.
     pub(super) linked: bool,
 }
 
-/// What adopting found.
+/// The result of adopting the containers after a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Adopted {
-    /// Containers that were remembered and are gone.
+    /// Recorded containers that no longer exist.
     pub forgotten: Vec<String>,
-    /// Containers that are alive and were remembered.
+    /// Recorded containers that are still running.
     pub kept: Vec<String>,
 }
 
 impl Networks {
-    /// Reads what is remembered under `root`. Nothing is asked of the kernel before [`Networks::adopt`].
+    /// Loads the records under `root`. Does not touch the kernel before [`Networks::adopt`].
     ///
     /// # Errors
-    /// When the configuration makes no sense or the records cannot be read.
+    /// Fails if the configuration is invalid or the records cannot be read.
     pub async fn open(root: &Path, config: NetworkConfig) -> Result<Self, OpenError> {
         config.check()?;
         let records = Records::open(root)?;
@@ -124,26 +125,26 @@ impl Networks {
         })
     }
 
-    /// Tells of networks that come and go here from now on.
+    /// Sets the listener for network creation and removal events.
     pub fn tell_to(&self, witness: Arc<dyn NetworkWitness>) {
-        // A second witness is not heard.
+        // Only the first listener is registered.
         let _ = self.teller.0.set(witness);
     }
 
-    /// The identifier of a network, and what joins its containers.
+    /// A network's id and driver name.
     #[must_use]
     pub fn id_and_driver(&self, name: &str) -> Option<(String, &'static str)> {
         self.lock().networks.get(name).map(|network| (network.id.clone(), network.settings.driver.as_str()))
     }
 
-    /// Whether a network is a bridge of the host, which is then its containers' neighbour there.
+    /// Whether a network is a host bridge, so that the host is directly connected to its containers.
     #[must_use]
     pub fn is_bridge(&self, name: &str) -> bool {
         self.lock().is_bridge(name)
     }
 
     pub(super) fn tell(&self, network: &NetworkRecord, change: NetworkChange) {
-        // The usual one is there whoever asks.
+        // The default network always appears to exist, so it has no events.
         if network.name != USUAL_NETWORK {
             let (id, name) = (network.id.clone(), network.name.clone());
             let driver = network.settings.driver.as_str();
@@ -158,7 +159,7 @@ impl Networks {
         }
     }
 
-    /// Publishes the names as they are now.
+    /// Publishes the current names.
     pub(super) fn publish(&self) {
         let Some(directory) = self.directory.get() else { return };
         // Under the lock, so that an older state is never published after a newer one.
@@ -167,14 +168,14 @@ impl Networks {
         directory.replace(Layer::Host, names::names(state.networks.values(), &containers));
     }
 
-    /// What a person should know of: records that could not be read, ports that others took, firewalls in the way.
+    /// Warnings for the operator: unreadable records, ports taken by other processes, blocking firewalls.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         self.lock().warnings.clone()
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change of the state is a single assignment or insertion, so a panic elsewhere leaves it whole.
+        // Every change is a single assignment or insertion, so a panic cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -186,12 +187,12 @@ impl Networks {
         }
     }
 
-    /// Gives a container its interfaces, addresses, routes and published ports, and makes the usual network where it does not
-    /// exist yet. `netns` is its network namespace, e.g. an open `/proc/PID/ns/net`. A caller that gives up half-way calls
+    /// Sets up a container's interfaces, addresses, routes and published ports, creating the default network if needed.
+    /// `netns` is its network namespace, e.g. an open `/proc/PID/ns/net`. A caller that cancels this must call
     /// [`Networks::detach`].
     ///
     /// # Errors
-    /// Why it cannot be; nothing is left of the attempt then.
+    /// On failure, partial work is rolled back.
     pub async fn attach(&self, id: &str, netns: &File, request: &NetworkRequest) -> Result<Attachment, AttachError> {
         check_request(id, request)?;
         let kernel_refused = |source| AttachError::Kernel { id: id.to_owned(), source };
@@ -219,14 +220,14 @@ impl Networks {
         if let Err(source) = made {
             self.delete_children(&record, netns);
             if let Err(failures) = self.detach(id).await {
-                tracing::warn!(%failures, id, "an attempt to attach a container left something behind");
+                tracing::warn!(%failures, id, "could not clean up after a failed container attach");
             }
             return Err(AttachError::Kernel { id: id.to_owned(), source });
         }
         Ok(record.attachment)
     }
 
-    /// Chooses addresses and ports, holds them and writes them down.
+    /// Allocates and reserves addresses and ports, and saves the record.
     fn decide(&self, id: &str, request: &NetworkRequest) -> Result<ContainerRecord, AttachError> {
         let mut state = self.lock();
         if state.containers.contains_key(id) {
@@ -283,12 +284,12 @@ impl Networks {
         Ok(())
     }
 
-    /// Takes the links away that only the container has.
+    /// Removes the container's links that have no host side.
     fn delete_children(&self, record: &ContainerRecord, netns: &File) {
         let endpoints = record.attachment.endpoints.iter().zip(&record.links);
         for (endpoint, _) in endpoints.filter(|(_, link)| link.is_empty()) {
             if let Err(left) = kernel::delete_child(netns, &endpoint.interface) {
-                tracing::warn!(%left, id = record.id, "an attempt to attach a container left something behind");
+                tracing::warn!(%left, id = record.id, "could not clean up after a failed container attach");
             }
         }
     }
@@ -297,7 +298,7 @@ impl Networks {
         self.lock().networks.get(network).is_some_and(|network| network.settings.isolated)
     }
 
-    /// What is to be made for one interface of a container.
+    /// The link to create for one of a container's interfaces.
     pub(super) fn link_plan(&self, record: &ContainerRecord, index: usize) -> Option<LinkPlan> {
         let endpoint = record.attachment.endpoints.get(index)?;
         let settings = self.lock().networks.get(&endpoint.network).map(|network| network.settings.clone());
@@ -323,7 +324,8 @@ impl Networks {
         })
     }
 
-    /// Whether a network leads outside in this family; one that is not there yet will have IPv4 and do so.
+    /// Whether a network has external connectivity in this family. A network that does not exist yet will have it for
+    /// IPv4.
     #[must_use]
     pub fn leads_outside(&self, name: &str, is_ipv6: bool) -> bool {
         let state = self.lock();
@@ -332,11 +334,11 @@ impl Networks {
         has_family && !network.is_internal()
     }
 
-    /// Takes a container off its networks: first its published ports, then its links, then its record. One that is not
-    /// attached is no error.
+    /// Detaches a container from its networks: removes its published ports, then its links, then its record.
+    /// Idempotent.
     ///
     /// # Errors
-    /// Everything that did not work. The record is kept then, so that it can be tried again.
+    /// Returns all failures. The record is kept so that the call can be retried.
     pub async fn detach(&self, id: &str) -> Result<(), Failures> {
         let Some(record) = self.lock().containers.get_mut(id).map(|entry| {
             entry.linked = false;
@@ -366,14 +368,11 @@ impl Networks {
             }
             self.publish();
         }
-        all_or(|| format!("could not take container {id} off its networks"), failures)
+        all_or(|| format!("could not detach container {id} from its networks"), failures)
     }
 
-    /// Whether new connections to a container's published ports go to it. Those that exist are not touched. A container
-    /// that is not attached is no error.
-    ///
-    /// # Errors
-    /// What did not work.
+    /// Sets whether a container receives new connections on its published ports. Existing connections are unaffected.
+    /// Does nothing if the container is not attached.
     pub async fn set_ready(&self, id: &str, ready: bool) -> Result<(), Failures> {
         let changed = {
             let mut state = self.lock();
@@ -389,20 +388,17 @@ impl Networks {
         let mut failures: Vec<Failure> = Vec::new();
         failures.extend(self.apply().await.err().map(Failure::from));
         failures.extend(self.records.put_container(&record).err().map(Failure::from));
-        all_or(|| format!("could not set whether container {id} is served"), failures)
+        all_or(|| format!("could not set the readiness of container {id}"), failures)
     }
 
-    /// Makes a network unless it exists.
-    ///
-    /// # Errors
-    /// Why it cannot be made.
+    /// Creates a network unless it exists.
     pub async fn create_network(&self, name: &str) -> Result<NetworkRecord, NetworkError> {
         self.ensure_network(name).await?;
         let known = self.lock().networks.get(name).cloned();
         known.ok_or_else(|| NetworkError::Name { name: name.to_owned() })
     }
 
-    /// The index of the link of the host that a container's link is to be on.
+    /// The index of the host link that a container's link attaches to.
     pub(super) async fn usable_network(&self, name: &str) -> Result<u32, NetworkError> {
         check_network_name(name)?;
         if name != USUAL_NETWORK && !self.lock().networks.contains_key(name) {
@@ -411,7 +407,7 @@ impl Networks {
         self.ensure_network(name).await
     }
 
-    /// The index of the bridge or the parent of a network that exists now.
+    /// Ensures that a network exists, and returns the index of its bridge or parent.
     async fn ensure_network(&self, name: &str) -> Result<u32, NetworkError> {
         let kernel_refused = |source| NetworkError::Kernel { name: name.to_owned(), source };
         let known = self.lock().networks.get(name).cloned();
@@ -430,7 +426,7 @@ impl Networks {
         self.make_host_link(&network).await
     }
 
-    /// The bridge or the parent of a network.
+    /// Creates a network's bridge or parent.
     pub(super) async fn make_host_link(&self, network: &NetworkRecord) -> Result<u32, NetworkError> {
         if network.settings.driver.is_bridge() { self.make_bridge(network).await } else { self.make_parent(network) }
     }
@@ -463,7 +459,7 @@ impl Networks {
         Ok(index)
     }
 
-    /// Lets our bridges through the host's firewalls where that can be, and warns where it cannot.
+    /// Allows our bridges through the host's firewalls, and warns if that is not possible.
     pub(super) fn open_firewalls(&self) -> Result<(), KernelError> {
         let (bridges, bridges6): (Vec<String>, Vec<String>) = {
             let state = self.lock();
@@ -478,10 +474,10 @@ impl Networks {
         Ok(())
     }
 
-    /// Removes a network on which no container is. One that does not exist is no error.
+    /// Removes a network. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// When containers are on it, or what did not work.
+    /// Fails if containers are attached to it or a step fails.
     pub async fn remove_network(&self, name: &str) -> Result<(), NetworkError> {
         let _shaping = self.shaping.lock().await;
         let network = {
@@ -536,36 +532,36 @@ impl Networks {
             .collect()
     }
 
-    /// Every network, without who is on it.
+    /// All networks, without their containers.
     #[must_use]
     pub fn records(&self) -> Vec<NetworkRecord> {
         self.lock().networks.values().cloned().collect()
     }
 
-    /// The ruleset as it should be now, in the language of `nft`: for people who look into a host.
+    /// The desired ruleset in `nft` syntax, for debugging.
     #[must_use]
     pub fn ruleset_text(&self) -> String {
         let (networks, containers) = self.served();
         ruleset(&self.config.table, &networks, &containers, &self.relays.ports(), self.closed()).to_string()
     }
 
-    /// What a container got, if it is attached.
+    /// A container's addresses and ports, if it is attached.
     #[must_use]
     pub fn attachment(&self, id: &str) -> Option<Attachment> {
         self.lock().containers.get(id).map(|entry| entry.record.attachment.clone())
     }
 
-    /// After a start of `stackd`: forgets the containers that are not in `live`, keeps the others with their addresses
-    /// and ports, removes links that belong to nobody, and repairs what is missing.
+    /// Recovers after `stackd` starts: drops the containers that are not in `live`, keeps the addresses and ports of
+    /// the others, removes orphaned links, and repairs what is missing.
     ///
     /// # Errors
-    /// Everything that did not work; the rest was done.
+    /// Continues past failures and returns them all.
     pub async fn adopt(&self, live: &[String]) -> Result<Adopted, Failures> {
         let live: BTreeSet<&str> = live.iter().map(String::as_str).collect();
         let remembered: Vec<String> = self.lock().containers.keys().cloned().collect();
         let mut failures: Vec<Failure> = Vec::new();
         self.close_links();
-        // Its rules are in force before the host passes anything on.
+        // Apply the rules before enabling forwarding.
         failures.extend(self.apply().await.err().map(Failure::from));
         let mut adopted = Adopted::default();
         for id in remembered {
@@ -588,7 +584,7 @@ impl Networks {
                 .collect()
         };
         for reason in lost {
-            self.warn(format!("a published port could not be held again: {reason}"));
+            self.warn(format!("could not reserve a published port again: {reason}"));
         }
         failures.extend(self.remove_strangers());
         let (networks, containers) = self.served();
@@ -601,11 +597,11 @@ impl Networks {
             failures.extend(kernel::forget_relayed(&relayed).err().map(Failure::from));
         }
         failures.extend(self.reconcile().await.err().into_iter().flat_map(|error| error.failures));
-        all_or(|| "could not take over all networks".to_owned(), failures)?;
+        all_or(|| "could not restore all networks".to_owned(), failures)?;
         Ok(adopted)
     }
 
-    /// Removes links with our names that no record knows.
+    /// Removes links that have our prefix but no record.
     fn remove_strangers(&self) -> Vec<Failure> {
         let known: BTreeSet<String> = {
             let state = self.lock();
@@ -624,10 +620,10 @@ impl Networks {
         failures
     }
 
-    /// Makes the kernel match the records again: settings, bridges, the links on them, and the ruleset.
+    /// Reconciles the kernel with the records: sysctls, bridges, their links, and the ruleset.
     ///
     /// # Errors
-    /// Everything that did not work; the rest was done.
+    /// Continues past failures and returns them all.
     pub async fn reconcile(&self) -> Result<(), Failures> {
         let mut failures: Vec<Failure> = Vec::new();
         let networks: Vec<NetworkRecord> = self.lock().networks.values().cloned().collect();
@@ -649,20 +645,20 @@ impl Networks {
         all_or(|| "could not repair all networks".to_owned(), failures)
     }
 
-    /// The bridges, and the containers whose links are made.
+    /// The bridges, and the containers whose links exist.
     fn served(&self) -> (Vec<NetworkRecord>, Vec<ContainerRecord>) {
         let state = self.lock();
         let linked = state.containers.values().filter(|entry| entry.linked);
         (state.bridges().cloned().collect(), linked.map(|entry| entry.record.clone()).collect())
     }
 
-    /// The ruleset as it should be, with the relays that it sends something to. The caller holds `applied`.
+    /// Builds the desired ruleset and sets up the relays that it redirects to. The caller holds `applied`.
     fn wanted(&self) -> Table {
         let (networks, containers) = self.served();
         let (relays, failures) = self.relays.arrange(loopback::wanted(&networks, &containers));
         for (at, error) in failures {
             self.warn(format!(
-                "the published port {}/{} does not answer this host itself: no relay could be started: {error}",
+                "the published port {}/{} is unreachable from this host: could not start a relay: {error}",
                 ports::at(at.address, at.port),
                 at.protocol
             ));
@@ -670,14 +666,15 @@ impl Networks {
         ruleset(&self.config.table, &networks, &containers, &relays, self.closed())
     }
 
-    /// Replaces the ruleset unless the kernel has it. Callers that come while one works find theirs done.
+    /// Applies the ruleset unless it is up to date. Callers that queued behind another find their change already
+    /// applied.
     pub(super) async fn apply(&self) -> Result<(), KernelError> {
         let mut applied = self.applied.lock().await;
         let wanted = self.wanted();
         if applied.as_ref() == Some(&wanted) {
             return Ok(());
         }
-        // Unknown until the kernel has answered.
+        // The kernel's ruleset is unknown until the request succeeds.
         let present = applied.take();
         Rules::open(None)?.apply(present.as_ref(), &wanted)?;
         forget_moved(present.as_ref(), &wanted).await;
@@ -685,7 +682,7 @@ impl Networks {
         Ok(())
     }
 
-    /// Replaces the ruleset where somebody else changed it. Whether that was so.
+    /// Restores the ruleset if another process changed it. Returns whether it did.
     pub(super) async fn repair(&self) -> Result<bool, KernelError> {
         let mut applied = self.applied.lock().await;
         let wanted = self.wanted();
@@ -699,10 +696,10 @@ impl Networks {
         Ok(true)
     }
 
-    /// Removes every link, rule and record of this engine's networks, those of containers included.
+    /// Removes every link, rule and record of this engine's networks, including those of containers.
     ///
     /// # Errors
-    /// Everything that did not work; the rest was done.
+    /// Continues past failures and returns them all.
     pub async fn remove_all(&self) -> Result<(), Failures> {
         let _shaping = self.shaping.lock().await;
         let mut applied = self.applied.lock().await;
@@ -732,7 +729,7 @@ impl Networks {
             failures.extend(self.records.remove_template(template).err().map(Failure::from));
         }
         for network in networks {
-            // Those with names of our own are gone already.
+            // Links with our prefix were already removed.
             if network.made_parent || (network.settings.bridge.is_some() && !network.found_bridge) {
                 failures.extend(kernel::delete_link(&network.link).err().map(Failure::from));
             }
@@ -745,7 +742,7 @@ impl Networks {
     }
 }
 
-/// The id of a network that is made because it is named: always the same for a name.
+/// The id of an implicitly created network, derived from its name.
 fn usual_id(name: &str) -> String {
     hex::encode(Sha256::digest(format!("network\0{name}")))
 }

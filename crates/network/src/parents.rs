@@ -8,7 +8,7 @@ use super::request::{NetworkRecord, NetworkSettings};
 use stack_faults::crash_point;
 
 impl Networks {
-    /// The parent of a network to be, and whether it is to be made. The caller holds `shaping`.
+    /// Selects the parent of a new network, and whether it must be created. The caller holds `shaping`.
     pub(super) fn choose_parent(
         &self,
         name: &str,
@@ -20,7 +20,7 @@ impl Networks {
         if !kernel::has_kind(kind).map_err(refused)? {
             return Err(NetworkError::NoSuchLinks { name: name.to_owned(), kind });
         }
-        // An internal one has no use for a parent that leads somewhere.
+        // An internal network gets a dummy parent.
         let Some(parent) = settings.driver.parent().filter(|_| !settings.internal) else {
             if !kernel::has_kind("dummy").map_err(refused)? {
                 return Err(NetworkError::NoSuchLinks { name: name.to_owned(), kind: "dummy" });
@@ -44,7 +44,7 @@ impl Networks {
             return Ok((parent.to_owned(), true));
         };
         if kernel::link_index(&of).map_err(refused)?.is_none() {
-            return Err(missing(format!("its VLANs can be made once there is a link {of}")));
+            return Err(missing(format!("its VLANs can be created once the interface {of} exists")));
         }
         if !kernel::has_kind("vlan").map_err(refused)? {
             return Err(NetworkError::NoSuchLinks { name: name.to_owned(), kind: "vlan" });
@@ -52,7 +52,7 @@ impl Networks {
         Ok((parent.to_owned(), true))
     }
 
-    /// The index of a network's parent, which is made where it was made before and is gone.
+    /// The index of a network's parent. Recreates it if we created it and it is gone.
     pub(super) fn ensure_parent(&self, network: &NetworkRecord) -> Result<u32, NetworkError> {
         let name = &network.name;
         let refused = |source| NetworkError::Kernel { name: name.clone(), source };
@@ -61,7 +61,7 @@ impl Networks {
             return Ok(index);
         }
         if !network.made_parent {
-            return Err(missing("bring it back, or make the network anew with another parent".to_owned()));
+            return Err(missing("restore it, or recreate the network with another parent".to_owned()));
         }
         let plan = if network.link == driver::dummy_name(&network.id) {
             MadeParent::Dummy
@@ -72,14 +72,14 @@ impl Networks {
         Ok(index)
     }
 
-    /// The parent of a network that is being made.
+    /// Creates the parent of a new network.
     pub(super) fn make_parent(&self, network: &NetworkRecord) -> Result<u32, NetworkError> {
         let index = self.ensure_parent(network)?;
         crash_point!("network.parent");
         Ok(index)
     }
 
-    /// Removes the parent of a network that is gone from the state, where it was made for networks and none has it any more.
+    /// Removes the parent of a deleted network, if we created it and no other network uses it.
     pub(super) fn release_parent(&self, network: &NetworkRecord) -> Result<(), NetworkError> {
         let is_had = self.lock().networks.values().any(|other| other.made_parent && other.link == network.link);
         if !network.made_parent || is_had {

@@ -6,114 +6,78 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use super::request::{ContainerRecord, PortBinding};
 use stack_oci::Protocol;
 
-/// The first port that is drawn for a request without one, and the last: the kernel's own default range for ports that
-/// nobody chose (`ip_local_port_range`).
+/// The range for automatically assigned host ports: the kernel's default ephemeral range (`ip_local_port_range`).
 pub const RANDOM_PORTS: (u16, u16) = (32768, 60999);
 
-/// A port of the host that must be held while it is published.
+/// A host port that must be reserved while it is published.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct HostPort {
-    /// The protocol.
     pub protocol: Protocol,
     /// Never 0.
     pub port: u16,
-    /// At which address; `0.0.0.0` is all IPv4 ones, `::` all IPv6 ones.
+    /// `0.0.0.0` means all IPv4 addresses, `::` all IPv6 addresses.
     pub address: IpAddr,
 }
 
 /// Why a binding cannot be published.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PortError {
-    /// Port 0 of a container.
-    #[error("port 0 of a container cannot be published: name the port it listens on (in `{binding}`)")]
-    NoContainerPort {
-        /// As asked for.
-        binding: PortBinding,
-    },
-    /// A range that ends before it begins.
-    #[error("`{binding}`: the range of host ports ends before it begins")]
-    Backwards {
-        /// As asked for.
-        binding: PortBinding,
-    },
+    #[error("container port 0 cannot be published: specify the port that it listens on (in `{binding}`)")]
+    NoContainerPort { binding: PortBinding },
+    #[error("`{binding}`: the host port range ends before it starts")]
+    Backwards { binding: PortBinding },
     /// The container has no IPv6 address.
     #[error(
-        "`{binding}`: an IPv6 address of the host needs a network with IPv6: make one with `--ipv6`, or leave the address out"
+        "`{binding}`: an IPv6 host address needs a network with IPv6: create one with `--ipv6`, or omit the address"
     )]
-    NoIpv6 {
-        /// As asked for.
-        binding: PortBinding,
-    },
+    NoIpv6 { binding: PortBinding },
     /// The container has no IPv4 address.
     #[error(
-        "`{binding}`: of the host's IPv4 addresses only those of the loopback lead to a container without IPv4, and for tcp and udp alone: leave the address out, or name an IPv6 address of the host"
+        "`{binding}`: a container without IPv4 is reachable over IPv4 only on the host's loopback, and only for \
+         tcp and udp: omit the address, or use an IPv6 host address"
     )]
-    NoIpv4 {
-        /// As asked for.
-        binding: PortBinding,
-    },
-    /// The IPv6 loopback.
-    #[error("`{binding}`: the kernel leads nothing from the host's IPv6 loopback to a container: publish at 127.0.0.1")]
-    Loopback {
-        /// As asked for.
-        binding: PortBinding,
-    },
-    /// Another container has it.
+    NoIpv4 { binding: PortBinding },
+    #[error(
+        "`{binding}`: the kernel cannot forward from the host's IPv6 loopback to a container: publish on 127.0.0.1"
+    )]
+    Loopback { binding: PortBinding },
+    /// Another container has the port.
     #[error("Bind for {} failed: port is already allocated ({protocol}, by container {owner})", at(*address, *port))]
-    Taken {
-        /// On the host.
-        port: u16,
-        /// The protocol.
-        protocol: Protocol,
-        /// At which address of the host.
-        address: IpAddr,
-        /// The other container's id.
-        owner: String,
-    },
+    Taken { port: u16, protocol: Protocol, address: IpAddr, owner: String },
     /// No port of a range is free.
     #[error("Bind for {}-{last} failed: all ports are allocated ({protocol}: {takers})", at(*address, *first))]
     RangeTaken {
-        /// The first port of the range.
         first: u16,
-        /// The last one.
         last: u16,
-        /// The protocol.
         protocol: Protocol,
-        /// At which address of the host.
         address: IpAddr,
-        /// Who has the first of them.
+        /// Describes the owners of the first few ports.
         takers: String,
     },
-    /// The same request names it twice.
-    #[error("port {port}/{protocol} is asked for twice by one container")]
-    Twice {
-        /// On the host.
-        port: u16,
-        /// The protocol.
-        protocol: Protocol,
-    },
+    #[error("port {port}/{protocol} is requested twice by the same container")]
+    Twice { port: u16, protocol: Protocol },
 }
 
-/// An address and a port as one word.
+/// Formats an address and a port.
 #[must_use]
 pub fn at(address: IpAddr, port: u16) -> String {
     std::net::SocketAddr::new(address, port).to_string()
 }
 
-/// What a binding holds on the host; `None` where it holds nothing, as its network is routed.
+/// The host port that a binding reserves. `None` on a routed network.
 #[must_use]
 pub fn host_port(binding: &PortBinding) -> Option<HostPort> {
     (binding.host_port != 0).then(|| held_at(binding, binding.host_port))
 }
 
-/// What a binding would hold with this port.
+/// The reservation that a binding would need with this host port.
 #[must_use]
 pub fn held_at(binding: &PortBinding, port: u16) -> HostPort {
     let address = binding.host_ip.unwrap_or(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
     HostPort { protocol: binding.protocol, port, address }
 }
 
-/// Whether two of them cannot be held by two owners.
+/// Whether two reservations conflict.
 #[must_use]
 pub fn meet(one: HostPort, other: HostPort) -> bool {
     one.protocol == other.protocol
@@ -125,36 +89,36 @@ pub fn meet(one: HostPort, other: HostPort) -> bool {
 /// How a container's ports are published in one family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Family {
-    /// Whether the host's ports are translated to the container's; otherwise its own address is what others reach.
+    /// Whether host ports are forwarded by NAT. Otherwise clients connect to the container's own address.
     pub translates: bool,
 }
 
 /// How a container's ports are published.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Families {
-    /// Where it has IPv4.
+    /// Set if the container has IPv4.
     pub ipv4: Option<Family>,
-    /// Where it has IPv6.
+    /// Set if the container has IPv6.
     pub ipv6: Option<Family>,
-    /// Where ports go that name no address.
+    /// The host address for bindings that specify none.
     pub usual: Option<Ipv4Addr>,
-    /// What rules cannot lead from the host's loopback to it is relayed.
+    /// Whether loopback traffic that NAT cannot forward is relayed.
     pub relayed: bool,
 }
 
-/// One binding of a request, as what it holds in each family: all of these have the same port of the host.
+/// A requested binding, expanded per address family. All parts share one host port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
-    /// As asked for, with the address that is meant.
+    /// The bindings with their host addresses resolved.
     pub bindings: Vec<PortBinding>,
-    /// Those that hold nothing of the host.
+    /// Bindings that reserve no host port.
     pub routed: Vec<PortBinding>,
-    /// The only port that will do, the range, or `None` for any.
+    /// The acceptable host ports, or `None` for any.
     pub range: Option<(u16, u16)>,
 }
 
 impl Wanted {
-    /// With the port of the host that was found.
+    /// The bindings with the allocated host port filled in.
     pub fn with(self, port: u16) -> impl Iterator<Item = PortBinding> {
         let translated = self.bindings.into_iter().map(move |binding| PortBinding {
             host_port: port,
@@ -165,15 +129,15 @@ impl Wanted {
     }
 }
 
-/// What these bindings mean for a container that is published in these families.
+/// Expands the bindings for a container's address families.
 ///
 /// # Errors
-/// The first that makes no sense.
+/// Fails on the first invalid binding.
 pub fn resolve(bindings: &[PortBinding], families: Families) -> Result<Vec<Wanted>, PortError> {
     bindings.iter().map(|binding| resolve_one(binding, families)).collect()
 }
 
-/// Whether a relay can carry what is sent to this port.
+/// Whether a relay supports this protocol.
 #[must_use]
 pub const fn is_relayable(protocol: Protocol) -> bool {
     match protocol {
@@ -194,7 +158,7 @@ fn resolve_one(binding: &PortBinding, families: Families) -> Result<Wanted, Port
         (first, last) => Some((first, last.unwrap_or(first))),
     };
     let Families { ipv4, ipv6, usual, relayed } = families;
-    // A relay leads from the host's own loopback to a container that rules cannot reach from there.
+    // A relay connects the host's loopback to a container that NAT cannot reach from there.
     let relays = |family: &Family| relayed && family.translates && is_relayable(binding.protocol);
     let published: Vec<(Family, Option<IpAddr>)> = match binding.host_ip.or(usual.map(IpAddr::V4)) {
         None => {
@@ -227,11 +191,8 @@ fn resolve_one(binding: &PortBinding, families: Families) -> Result<Wanted, Port
     Ok(wanted)
 }
 
-/// Refuses the first binding that cannot stand beside what other containers have. Those that leave a choice are not looked
-/// at: they get a port that is free.
-///
-/// # Errors
-/// Why, and who has it.
+/// Rejects the first binding that conflicts with another container's, naming the owner. Bindings without a fixed host
+/// port are skipped, since they get a free one.
 pub fn check<'a>(
     wanted: &[Wanted],
     others: impl Iterator<Item = &'a ContainerRecord> + Clone,
@@ -254,7 +215,7 @@ pub fn check<'a>(
     Ok(())
 }
 
-/// The container that has a port which this binding cannot have beside it.
+/// The container whose port conflicts with this binding.
 fn owner<'a>(
     binding: &PortBinding,
     port: HostPort,
@@ -270,7 +231,7 @@ fn owner<'a>(
     })
 }
 
-/// Why no port of a range is free: who has the first ones.
+/// Builds the error for an exhausted range, naming the owners of its first ports.
 #[must_use]
 pub fn range_taken<'a>(
     wanted: &Wanted,
@@ -284,7 +245,7 @@ pub fn range_taken<'a>(
             wanted.bindings.iter().filter_map(|binding| owner(binding, held_at(binding, number), others.clone()));
         match owners.next() {
             Some(owner) => format!("{number} by container {}", owner.id),
-            None => format!("{number} by another process of this host, or by this container"),
+            None => format!("{number} by another process on this host, or by this container"),
         }
     };
     let mut takers: Vec<String> = (first..=last).take(NAMED).map(has).collect();
@@ -301,13 +262,13 @@ pub fn range_taken<'a>(
     }
 }
 
-/// Everything that these containers hold on the host.
+/// All host ports that these containers reserve.
 #[must_use]
 pub fn held<'a>(containers: impl Iterator<Item = &'a ContainerRecord>) -> BTreeSet<HostPort> {
     containers.flat_map(|container| container.attachment.ports.iter().filter_map(host_port)).collect()
 }
 
-/// The random ports in the order in which to try them, from a number that the caller drew.
+/// The ephemeral ports in the order to try, starting at an offset derived from the random `draw`.
 pub fn candidates(draw: u16) -> impl Iterator<Item = u16> {
     let (first, last) = RANDOM_PORTS;
     let count = last - first + 1;
@@ -357,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_had_by_one_container_unless_all_share_it() {
+    fn port_is_exclusive_unless_all_owners_share_it() {
         let one = [container("one", vec![binding(None, 8080, false)])];
         let refusal = try_beside(&[binding(None, 8080, true)], one.iter()).unwrap_err();
         assert_eq!(
@@ -366,7 +327,7 @@ mod tests {
         );
         try_beside(&[binding(Some("10.0.0.1"), 8080, false)], one.iter()).unwrap_err();
         try_beside(&[PortBinding { protocol: Protocol::Udp, ..binding(None, 8080, false) }], one.iter()).unwrap();
-        // The families are apart.
+        // Address families are independent.
         try_beside(&[binding(Some("::"), 8080, false)], one.iter()).unwrap();
         let six = [container("six", vec![binding(Some("fd00::1"), 8080, false)])];
         let refusal = try_beside(&[binding(Some("::"), 8080, false)], six.iter()).unwrap_err();
@@ -374,18 +335,18 @@ mod tests {
         let shared = [container("one", vec![binding(None, 8080, true)])];
         try_beside(&[binding(None, 8080, true)], shared.iter()).unwrap();
         try_beside(&[binding(None, 8080, false)], shared.iter()).unwrap_err();
-        // Shared, but not at the same addresses: which one serves would depend on the order of rules.
+        // Shared, but on different addresses: the backend would depend on the rule order.
         try_beside(&[binding(Some("10.0.0.1"), 8080, true)], shared.iter()).unwrap_err();
         let at_one = [container("one", vec![binding(Some("10.0.0.1"), 8080, false)])];
         try_beside(&[binding(Some("10.0.0.2"), 8080, false)], at_one.iter()).unwrap();
-        // What a routed network publishes holds nothing.
+        // Ports on a routed network reserve nothing.
         let routed = [container("routed", vec![binding(None, 0, false)])];
         try_beside(&[binding(None, 8080, false)], routed.iter()).unwrap();
         assert_eq!(held(routed.iter()), BTreeSet::new());
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_bindings_are_rejected() {
         let none = || std::iter::empty::<&ContainerRecord>();
         let twice = [binding(None, 80, true), binding(None, 80, true)];
         assert_eq!(try_beside(&twice, none()), Err(PortError::Twice { port: 80, protocol: Protocol::Tcp }));
@@ -394,7 +355,7 @@ mod tests {
         assert!(six.to_string().contains("`[fd00::1]:80:80/tcp`: an IPv6 address"), "{six}");
         let unrelayed = Families { relayed: false, ..BOTH };
         let loopback = resolve(&[binding(Some("::1"), 80, false)], unrelayed).unwrap_err();
-        assert!(loopback.to_string().contains("publish at 127.0.0.1"), "{loopback}");
+        assert!(loopback.to_string().contains("publish on 127.0.0.1"), "{loopback}");
         let over_sctp = PortBinding { protocol: Protocol::Sctp, ..binding(Some("::1"), 80, false) };
         assert!(matches!(resolve(&[over_sctp], BOTH), Err(PortError::Loopback { .. })));
         for address in ["0.0.0.0", "192.0.2.7"] {
@@ -422,10 +383,10 @@ mod tests {
         assert_eq!(at(None, tcp, IPV4), ["any 7"]);
         assert_eq!(at(None, tcp, BOTH), ["any 7", ":: 7"]);
         assert_eq!(at(None, tcp, Families { ipv6: routed, ..BOTH }), ["any 7", ":: 0"]);
-        // Where the network names one IPv4 address, IPv6 is not meant.
+        // A network with a default IPv4 host address does not publish on IPv6.
         let local = Some(Ipv4Addr::LOCALHOST);
         assert_eq!(at(None, tcp, Families { usual: local, ..BOTH }), ["127.0.0.1 7"]);
-        // The host's own loopback reaches a container without IPv4, by a relay.
+        // The host's loopback reaches a container without IPv4 through a relay.
         assert_eq!(at(None, tcp, IPV6), ["127.0.0.1 7", ":: 7"]);
         assert_eq!(at(Some("127.0.0.1"), tcp, IPV6), ["127.0.0.1 7"]);
         assert_eq!(at(None, tcp, Families { usual: local, ..IPV6 }), ["127.0.0.1 7"]);
@@ -436,13 +397,13 @@ mod tests {
     }
 
     #[test]
-    fn whoever_has_the_ports_of_a_range_is_named() {
+    fn exhausted_range_error_names_the_owners() {
         let others = [container("one", vec![binding(None, 8000, false)])];
         let range = PortBinding { host_port_last: Some(8005), ..binding(None, 8000, false) };
         let wanted = resolve(&[range], IPV4).unwrap();
         check(&wanted, others.iter()).unwrap();
         let refusal = range_taken(&wanted[0], (8000, 8005), others.iter()).to_string();
-        let process = "by another process of this host, or by this container";
+        let process = "by another process on this host, or by this container";
         assert_eq!(
             refusal,
             format!(

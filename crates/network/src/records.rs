@@ -18,11 +18,9 @@ use stack_faults::crash_point;
 #[derive(Debug, thiserror::Error)]
 #[error("{what} the network record {}", path.display())]
 pub struct RecordError {
-    /// What failed: `write`, `read`, `remove`.
+    /// The failed operation: `write`, `read` or `remove`.
     pub what: &'static str,
-    /// Which file or directory.
     pub path: PathBuf,
-    /// The cause.
     pub source: io::Error,
 }
 
@@ -32,28 +30,23 @@ pub struct Records {
     networks: PathBuf,
     containers: PathBuf,
     templates: PathBuf,
-    /// What the host's forwarding was like when the first daemon started after the host did.
+    /// The host's forwarding state as found by the first daemon after boot.
     forwarding: PathBuf,
 }
 
-/// What was found at the start.
+/// The records loaded at startup.
 #[derive(Debug, Default)]
 pub struct Remembered {
-    /// The networks.
     pub networks: Vec<NetworkRecord>,
-    /// The containers.
     pub containers: Vec<ContainerRecord>,
-    /// Settings under names.
+    /// Configuration networks.
     pub templates: Vec<NetworkTemplate>,
-    /// Files that could not be understood and were set aside.
+    /// One for each corrupt file that was moved aside.
     pub warnings: Vec<String>,
 }
 
 impl Records {
-    /// Makes the directories where they are missing.
-    ///
-    /// # Errors
-    /// When they cannot be made.
+    /// Creates the directories if needed.
     pub fn open(root: &Path) -> Result<Self, RecordError> {
         let records = Self {
             networks: root.join("networks"),
@@ -67,10 +60,7 @@ impl Records {
         Ok(records)
     }
 
-    /// Reads everything.
-    ///
-    /// # Errors
-    /// When a directory or a file cannot be read.
+    /// Loads all records.
     pub fn load(&self) -> Result<Remembered, RecordError> {
         let mut remembered = Remembered::default();
         remembered.networks = read_all(&self.networks, &mut remembered.warnings)?;
@@ -79,64 +69,43 @@ impl Records {
         Ok(remembered)
     }
 
-    /// What was noted of the host's forwarding; `None` where nothing was, or it cannot be understood.
+    /// The saved forwarding state. `None` if it is missing or corrupt.
     #[must_use]
     pub fn forwarding(&self) -> Option<FoundForwarding> {
         serde_json::from_slice(&fs::read(&self.forwarding).ok()?).ok()
     }
 
-    /// Notes it.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Saves the forwarding state.
     pub fn put_forwarding(&self, found: &FoundForwarding) -> Result<(), RecordError> {
         write(&self.forwarding, found, Lifetime::UntilReboot)
     }
 
-    /// Writes a network's record.
-    ///
-    /// # Errors
-    /// When it cannot be written; the old one is then still there.
+    /// Saves a network's record. On failure, the old one is kept.
     pub fn put_network(&self, network: &NetworkRecord) -> Result<(), RecordError> {
         write(&self.networks.join(format!("{}.json", network.file())), network, Lifetime::Persistent)
     }
 
-    /// Writes a container's record.
-    ///
-    /// # Errors
-    /// When it cannot be written; the old one is then still there.
+    /// Saves a container's record. On failure, the old one is kept.
     pub fn put_container(&self, container: &ContainerRecord) -> Result<(), RecordError> {
         write(&self.containers.join(format!("{}.json", container.id)), container, Lifetime::UntilReboot)
     }
 
-    /// Writes settings under a name.
-    ///
-    /// # Errors
-    /// When they cannot be written.
+    /// Saves a configuration network.
     pub fn put_template(&self, template: &NetworkTemplate) -> Result<(), RecordError> {
         write(&self.templates.join(format!("{}.json", template.id)), template, Lifetime::Persistent)
     }
 
-    /// Forgets settings. Those that are not there are no error.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
+    /// Removes a configuration network's record, if it exists.
     pub fn remove_template(&self, template: &NetworkTemplate) -> Result<(), RecordError> {
         remove(self.templates.join(format!("{}.json", template.id)), Lifetime::Persistent)
     }
 
-    /// Forgets a network. One that is not there is no error.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
+    /// Removes a network's record, if it exists.
     pub fn remove_network(&self, network: &NetworkRecord) -> Result<(), RecordError> {
         remove(self.networks.join(format!("{}.json", network.file())), Lifetime::Persistent)
     }
 
-    /// Forgets a container. One that is not there is no error.
-    ///
-    /// # Errors
-    /// When the file cannot be removed.
+    /// Removes a container's record, if it exists.
     pub fn remove_container(&self, id: &str) -> Result<(), RecordError> {
         remove(self.containers.join(format!("{id}.json")), Lifetime::UntilReboot)
     }
@@ -153,7 +122,7 @@ fn read_all<T: DeserializeOwned>(directory: &Path, warnings: &mut Vec<String>) -
         match path.extension().and_then(|extension| extension.to_str()) {
             Some("json") => {}
             Some(stack_durable::TEMPORARY_EXTENSION) => {
-                // Of a process that was killed before it gave the file its name.
+                // Left by a process that was killed before renaming the file.
                 fs::remove_file(&path).map_err(failed(&path))?;
                 continue;
             }
@@ -166,7 +135,7 @@ fn read_all<T: DeserializeOwned>(directory: &Path, warnings: &mut Vec<String>) -
                 let aside = path.with_extension("unreadable");
                 fs::rename(&path, &aside).map_err(failed(&path))?;
                 warnings.push(format!(
-                    "the network record {} cannot be understood ({error}); it was set aside as {}",
+                    "the network record {} is corrupt ({error}); it was moved to {}",
                     path.display(),
                     aside.display()
                 ));

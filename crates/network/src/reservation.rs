@@ -1,4 +1,4 @@
-//! Reserves host ports with bound sockets, so other processes and we notice conflicts.
+//! Reserves host ports by binding sockets, so that conflicts with other processes are detected in both directions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -12,48 +12,27 @@ use nix::sys::socket::{
 use super::ports::{HostPort, at, meet};
 use stack_oci::Protocol;
 
-/// A port that cannot be held.
+/// A port could not be reserved.
 #[derive(Debug, thiserror::Error)]
 pub enum ReservationError {
-    /// Another process of the host has it.
-    #[error("failed to bind host port {}/{}: address already in use by another process of this host", at(port.address, port.port), port.protocol)]
-    InUse {
-        /// The port.
-        port: HostPort,
-    },
-    /// The host has no such address.
+    #[error("failed to bind host port {}/{}: address already in use by another process on this host", at(port.address, port.port), port.protocol)]
+    InUse { port: HostPort },
     #[error("port {}/{} cannot be published at {}: this host has no such address", port.port, port.protocol, port.address)]
-    NoSuchAddress {
-        /// The port.
-        port: HostPort,
-    },
-    /// None of the random ports is free.
+    NoSuchAddress { port: HostPort },
     #[error("no {protocol} port from 32768 to 60999 is free on this host")]
-    NoneFree {
-        /// The protocol.
-        protocol: Protocol,
-    },
-    /// The kernel refused for another reason.
-    #[error("port {}/{} cannot be reserved", port.port, port.protocol)]
-    Refused {
-        /// The port.
-        port: HostPort,
-        /// The cause.
-        source: io::Error,
-    },
+    NoneFree { protocol: Protocol },
+    #[error("could not reserve port {}/{}", port.port, port.protocol)]
+    Refused { port: HostPort, source: io::Error },
 }
 
-/// The ports that this engine holds.
+/// The ports that this engine has reserved.
 #[derive(Debug, Default)]
 pub struct Reservations {
     held: BTreeMap<HostPort, Option<OwnedFd>>,
 }
 
 impl Reservations {
-    /// Holds a port; one that is held already stays so.
-    ///
-    /// # Errors
-    /// Why it cannot be held.
+    /// Reserves a port. Idempotent.
     pub fn hold(&mut self, port: HostPort) -> Result<(), ReservationError> {
         if self.held.contains_key(&port) {
             return Ok(());
@@ -63,10 +42,7 @@ impl Reservations {
         Ok(())
     }
 
-    /// Holds the first of these ports that is free at all these addresses, for all of them.
-    ///
-    /// # Errors
-    /// `None` within where none is free; that the kernel refuses for another reason.
+    /// Reserves the first of these ports that is free on all these addresses. Returns `Ok(None)` if there is none.
     pub fn hold_first(
         &mut self,
         protocol: Protocol,
@@ -92,17 +68,17 @@ impl Reservations {
         Ok(None)
     }
 
-    /// Lets everything go that is not in `needed`.
+    /// Releases all ports that are not in `needed`.
     pub fn keep_only(&mut self, needed: &BTreeSet<HostPort>) {
         self.held.retain(|port, _| needed.contains(port));
     }
 }
 
-/// A bound socket, or none where the kernel knows no such protocol and therefore nobody can have the port.
+/// Binds a socket. Returns `None` if the kernel lacks the protocol, in which case no process can have the port.
 fn reserve(port: HostPort) -> Result<Option<OwnedFd>, ReservationError> {
     match bind_socket(port, false) {
-        // Connections that ended a moment ago hold the port as well. With SO_REUSEADDR they do not, and who listens
-        // still does; but the reservation is weaker then, so it is only the second choice.
+        // Connections in TIME_WAIT also block the port. With SO_REUSEADDR only listeners do, but that makes the
+        // reservation weaker, so it is only a fallback.
         Err(error) if error.raw_os_error() == Some(libc::EADDRINUSE) && port.protocol == Protocol::Tcp => {
             bind_socket(port, true)
         }
@@ -135,7 +111,7 @@ fn bind_socket(port: HostPort, reuse: bool) -> io::Result<Option<OwnedFd>> {
         setsockopt(&opened, sockopt::ReuseAddr, &true)?;
     }
     if port.protocol == Protocol::Udp {
-        // Nobody reads what may come while no container serves the port.
+        // Packets that arrive while no container serves the port are never read.
         setsockopt(&opened, sockopt::RcvBuf, &0)?;
     }
     bind(opened.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(port.address, port.port)))?;

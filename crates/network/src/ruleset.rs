@@ -17,7 +17,7 @@ use super::loopback::At;
 use super::request::{ContainerRecord, GatewayMode, NetworkRecord};
 use stack_oci::Protocol;
 
-/// Who answers datagrams at the published ports of a table.
+/// The backends of a table's published UDP ports.
 #[must_use]
 pub fn datagram_servers(table: &Table) -> DatagramServers {
     let mut ports: BTreeMap<&str, u16> = BTreeMap::new();
@@ -42,15 +42,14 @@ pub fn datagram_servers(table: &Table) -> DatagramServers {
     servers
 }
 
-/// The name of the map of published ports.
 const PUBLISHED_MAP: &str = "published";
 const PUBLISHED_CHAIN: &str = "published-ports";
 
-/// Who serves one published port at one of the host's addresses, or at all of a family.
+/// The backends of one published port, by family and host address (`None`: all addresses).
 type Backends = BTreeMap<(AddressFamily, Option<IpAddr>), Vec<(IpAddr, u16)>>;
 
-/// The ruleset for these networks, which are bridges, and containers. Only containers that are ready serve published ports.
-/// `relays` are the ports at which relays listen on the loopback, `closed` the links whose neighbours the host is no router for.
+/// Builds the ruleset for these bridge networks and containers. Only ready containers serve published ports. `relays`
+/// has the ports of the loopback relays, `closed` the links from which the host must not forward.
 #[must_use]
 pub fn ruleset(
     table: &str,
@@ -65,7 +64,7 @@ pub fn ruleset(
         for port in container.attachment.ports.iter().filter(|port| port.host_port != 0) {
             let family = port.host_ip.map_or(AddressFamily::Ipv4, AddressFamily::of);
             let host = port.host_ip.filter(|host| !host.is_unspecified());
-            // Only a relay leads from there.
+            // Only a relay can forward from `::1`.
             if host == Some(IpAddr::V6(Ipv6Addr::LOCALHOST)) {
                 continue;
             }
@@ -78,7 +77,7 @@ pub fn ruleset(
     }
     for (at, &port) in relays {
         let by_address = published.entry((at.protocol, at.port)).or_default();
-        // In place of a container, which no rule leads to from there.
+        // Redirect to the relay, since NAT cannot reach the container from this address.
         by_address.insert((AddressFamily::of(at.address), Some(at.address)), vec![(at.address, port)]);
     }
     let mut chains = Vec::new();
@@ -112,18 +111,18 @@ pub fn ruleset(
 /// The loopback network, which bridges route so that `127.0.0.1:PORT` works on the host.
 const LOOPBACK: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8));
 
-/// The same of IPv6, which no packet leaves from: there is no `route_localnet` for it.
+/// The IPv6 loopback. Its packets cannot leave the host, since IPv6 has no `route_localnet`.
 const LOOPBACK6: IpNet = IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::LOCALHOST, 128));
 
 fn port_rules(protocol: Protocol, by_address: Backends) -> Vec<Rule> {
     let mut rules = Vec::new();
     let own6 = (AddressFamily::Ipv6, Some(IpAddr::V6(Ipv6Addr::LOCALHOST)));
     if by_address.contains_key(&(AddressFamily::Ipv6, None)) && !by_address.contains_key(&own6) {
-        // What nothing leads to from there is refused at once and not lost: a program then tries 127.0.0.1.
+        // Without a relay, reject immediately instead of dropping, so that the client falls back to 127.0.0.1.
         let conditions = vec![Condition::Family(AddressFamily::Ipv6), Condition::Destination(LOOPBACK6)];
         rules.push(Rule { conditions, action: Action::Accept });
     }
-    // Rules for one address of the host come before those for all of them.
+    // Rules for a specific host address precede the wildcard rules.
     for ((family, host), backends) in by_address.into_iter().rev() {
         let count = u32::try_from(backends.len()).unwrap_or(u32::MAX);
         for (remaining, (address, port)) in (1..=count).rev().zip(backends) {
@@ -141,9 +140,9 @@ fn port_rules(protocol: Protocol, by_address: Backends) -> Vec<Rule> {
     rules
 }
 
-/// Nobody but the host speaks to its loopback addresses: a port that is published there would otherwise answer whoever on a
-/// link sends to them, because destinations are translated before anything looks whether they can come from there. And
-/// nothing on a network speaks as them.
+/// Drops packets from other machines to loopback addresses. DNAT runs before the kernel's martian check, so a port
+/// published on loopback would otherwise be reachable from the link. Also drops packets from containers with a loopback
+/// source.
 fn guard_rules(networks: &[NetworkRecord]) -> Vec<Rule> {
     if networks.is_empty() {
         return Vec::new();
@@ -159,14 +158,14 @@ fn masquerade_rules(network: &NetworkRecord) -> Vec<Rule> {
     let mut all = Vec::new();
     for subnet in network.subnets() {
         let translates = network.gateway_mode(matches!(subnet, IpNet::V6(_))).translates();
-        // To the world, and to containers of other networks by published ports.
+        // Outbound traffic, and traffic to published ports of containers on other networks.
         if translates && !network.settings.keeps_source && !network.settings.internal {
             all.push(vec![Condition::Source(subnet), Condition::OutputNot(network.link.clone())]);
         }
-        // By a published port to a container of the same network, perhaps to itself: the answer must come back
-        // through the host to be translated.
+        // Published port to a container on the same network, possibly the sender: the reply must pass through the host
+        // for reverse NAT.
         all.push(vec![onto_bridge(), Condition::Source(subnet), Condition::DestinationTranslated]);
-        // From the host by its loopback, which is of IPv4 alone.
+        // From the host's loopback (IPv4 only).
         if matches!(subnet, IpNet::V4(_)) {
             all.push(vec![onto_bridge(), Condition::Source(LOOPBACK)]);
         }
@@ -178,33 +177,33 @@ fn forward_rules(networks: &[NetworkRecord], containers: &[ContainerRecord]) -> 
     let accept = |conditions| Rule { conditions, action: Action::Accept };
     let drop = |conditions| Rule { conditions, action: Action::Drop };
     let mut rules = Vec::new();
-    // Before everything else: not even published ports and their answers lead into an internal network or out of it.
+    // These come first: not even published ports and their replies may enter or leave an internal network.
     for network in networks.iter().filter(|network| network.settings.internal) {
         let bridge = || network.link.clone();
         rules.push(drop(vec![Condition::Input(bridge()), Condition::OutputNot(bridge())]));
         rules.push(drop(vec![Condition::Output(bridge()), Condition::InputNot(bridge())]));
     }
     rules.extend([accept(vec![Condition::Established]), accept(vec![Condition::DestinationTranslated])]);
-    // Containers that shall not reach each other are told apart by their bridge's ports; here it is for hosts whose bridges
-    // hand their packets to this table.
+    // Bridge port flags enforce isolation between containers. This rule is for hosts that pass bridged packets to
+    // nftables.
     for network in networks.iter().filter(|network| !network.settings.isolated) {
         rules.push(accept(vec![Condition::Input(network.link.clone()), Condition::Output(network.link.clone())]));
     }
     rules.extend(networks.iter().flat_map(|network| open_rules(network, containers)));
-    // What is left and goes to a container comes from another network or from outside past its published ports.
+    // Any other traffic to a container comes from another network or bypasses the published ports.
     for network in networks {
         rules.push(drop(vec![Condition::Output(network.link.clone())]));
     }
     rules
 }
 
-/// What comes in by these links and is for no container, nor an answer, is from a neighbour that takes the host for a router.
-/// Forwarding is on for containers alone. What comes in by links that others make later is their matter.
+/// Drops packets from these links that are neither for a container nor replies. Forwarding is enabled only for
+/// containers, so neighbours must not use the host as a router. Links that other programs create later are not covered.
 fn closed_rules(closed: &ClosedLinks) -> Vec<Rule> {
     let rules = |family, links: &BTreeSet<ClosedLink>| -> Vec<Rule> {
         let conditions = |link: &ClosedLink| {
             let mut all = vec![Condition::Family(family), Condition::Input(link.name.clone())];
-            // What stays on a bridge passes here too where bridges hand their packets to nftables.
+            // Bridged traffic also passes here if bridge netfilter is enabled.
             all.extend(link.is_bridge.then(|| Condition::OutputNot(link.name.clone())));
             all
         };
@@ -213,7 +212,7 @@ fn closed_rules(closed: &ClosedLinks) -> Vec<Rule> {
     [rules(AddressFamily::Ipv4, &closed.ipv4), rules(AddressFamily::Ipv6, &closed.ipv6)].concat()
 }
 
-/// Those of IP itself, by IANA's registry of protocol numbers.
+/// Matches ICMP or ICMPv6, by IANA protocol number.
 const fn control_messages(family: AddressFamily) -> Condition {
     Condition::Protocol(match family {
         AddressFamily::Ipv4 => 1,
@@ -221,7 +220,8 @@ const fn control_messages(family: AddressFamily) -> Condition {
     })
 }
 
-/// Who is let in to a network whose containers are reached by their own addresses. An isolated network is an internal one, too.
+/// Rules for inbound traffic to a network whose containers are reached at their own addresses. An isolated network is
+/// also internal.
 fn open_rules(network: &NetworkRecord, containers: &[ContainerRecord]) -> Vec<Rule> {
     let mut all = Vec::new();
     for family in AddressFamily::BOTH {
@@ -371,7 +371,7 @@ mod tests {
         let one = container("one", "172.30.0.2/24", true, &both);
         let two = container("two", "172.30.1.2/24", true, &[(None, 8081, 80, tcp), (Some("::"), 0, 80, tcp)]);
         let containers = [on("default", one, "fd00::2/64", "fd00::1"), on("routed", two, "fd00:1::2/64", "fd00:1::1")];
-        // Of the two ports at all addresses one is relayed; SCTP would not be.
+        // One of the two wildcard ports is relayed; SCTP cannot be.
         let relayed = At { protocol: tcp, address: IpAddr::V6(Ipv6Addr::LOCALHOST), port: 8080 };
         insta::assert_snapshot!(ruleset(
             "stack",
@@ -383,7 +383,7 @@ mod tests {
     }
 
     #[test]
-    fn neighbours_do_not_pass_a_host_that_was_no_router() {
+    fn host_that_was_not_a_router_does_not_forward_for_neighbours() {
         let link = |name: &str, is_bridge| ClosedLink { name: name.to_owned(), is_bridge };
         let closed =
             ClosedLinks { ipv4: [link("br0", true), link("eth0", false)].into(), ipv6: [link("eth0", false)].into() };
@@ -417,7 +417,7 @@ mod tests {
     }
 
     proptest! {
-        /// Walks each published chain as chance would: every backend that is ready is reached, and no other.
+        /// Simulates the random choices in each published chain: every ready backend is reached, and no other.
         #[test]
         fn each_ready_backend_has_the_same_share(ready in prop::collection::vec(any::<bool>(), 1..9)) {
             let containers: Vec<ContainerRecord> = ready

@@ -1,14 +1,11 @@
-//! Connections of relays.
+//! Socket helpers for relayed connections.
 
 use std::io;
 
 use nix::sys::socket::{setsockopt, sockopt};
 use tokio::net::TcpStream;
 
-/// Makes both sides of a connection carry what comes at once, and notices who goes without a word.
-///
-/// # Errors
-/// When the kernel refuses.
+/// Enables `TCP_NODELAY` and keepalive on both sides of a relayed connection.
 pub fn prepare(streams: [&TcpStream; 2]) -> io::Result<()> {
     for stream in streams {
         stream.set_nodelay(true)?;
@@ -17,10 +14,7 @@ pub fn prepare(streams: [&TcpStream; 2]) -> io::Result<()> {
     Ok(())
 }
 
-/// Ends a connection as if nobody had listened.
-///
-/// # Errors
-/// When the kernel refuses.
+/// Closes a connection with a TCP reset, as if the port were closed.
 pub fn reset(stream: TcpStream) -> io::Result<()> {
     setsockopt(&stream, sockopt::Linger, &libc::linger { l_onoff: 1, l_linger: 0 })?;
     drop(stream);

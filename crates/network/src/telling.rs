@@ -1,37 +1,32 @@
-//! Events of networks.
+//! Network events.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
 
-/// What happens to a network itself.
+/// The kind of a network event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NetworkChange {
-    /// It was made.
     Created,
-    /// It is gone.
     Removed,
 }
 
-/// A network that was made or removed.
+/// A network creation or removal event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangedNetwork {
-    /// Its identifier.
     pub id: String,
-    /// As people call it.
     pub name: String,
-    /// As Docker calls it: `bridge`, `macvlan`, `ipvlan`, and `null` for settings that networks are made from.
+    /// Docker's driver name: `bridge`, `macvlan`, `ipvlan`, or `null` for a configuration network.
     pub driver: &'static str,
-    /// The event.
     pub change: NetworkChange,
 }
 
-/// Hears which networks are made and removed.
+/// Receives network creation and removal events.
 pub trait NetworkWitness: fmt::Debug + Send + Sync {
-    /// It has just happened.
+    /// Called right after the change.
     fn network_changed(&self, network: ChangedNetwork);
 }
 
-/// The witness, once there is one. Only the first counts.
+/// Holds the listener. Only the first one registered is used.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Teller(pub(super) Arc<OnceLock<Arc<dyn NetworkWitness>>>);
 

@@ -7,14 +7,14 @@ use super::networks::{Networks, now};
 use super::request::{NetworkSettings, NetworkTemplate};
 use super::telling::{ChangedNetwork, NetworkChange};
 
-/// As Docker writes the driver of what is no network.
+/// The driver name that Docker reports for a configuration network.
 const DRIVER: &str = "null";
 
 impl Networks {
-    /// Keeps settings under a name.
+    /// Creates a configuration network.
     ///
     /// # Errors
-    /// When the name is taken, the settings make no sense, or they cannot be written down.
+    /// Fails if the name is taken, the settings are invalid, or the record cannot be saved.
     pub async fn make_template(&self, name: &str, settings: &NetworkSettings) -> Result<NetworkTemplate, NetworkError> {
         check_network_name(name)?;
         check(settings).map_err(|problem| NetworkError::Settings { problem })?;
@@ -35,10 +35,10 @@ impl Networks {
         Ok(template)
     }
 
-    /// Forgets settings that no network was made from. Those that are not there are no error.
+    /// Removes a configuration network. Succeeds if it does not exist.
     ///
     /// # Errors
-    /// When networks have them, or the record cannot be removed.
+    /// Fails if networks were created from it, or the record cannot be removed.
     pub async fn remove_template(&self, name: &str) -> Result<(), NetworkError> {
         let _shaping = self.shaping.lock().await;
         let template = {
@@ -58,13 +58,13 @@ impl Networks {
         Ok(())
     }
 
-    /// All of them, by name.
+    /// All configuration networks, sorted by name.
     #[must_use]
     pub fn templates(&self) -> Vec<NetworkTemplate> {
         self.lock().templates.values().cloned().collect()
     }
 
-    /// Whether a network or settings have this name.
+    /// Whether a network or configuration network has this name.
     pub(super) fn is_name_taken(&self, name: &str) -> bool {
         let state = self.lock();
         state.networks.contains_key(name) || state.templates.contains_key(name)

@@ -15,13 +15,13 @@ use tokio::sync::watch;
 
 use crate::tun::Tun;
 
-/// Both buffers of the UDP socket, in bytes: bursts of several hosts at once.
+/// Send and receive buffer size of the UDP socket, in bytes. Sized for simultaneous bursts from several hosts.
 const BUFFER: usize = 4 * 1024 * 1024;
 
-/// Answers who asks, one after the other, until it is told to end.
+/// Serves control connections one at a time, until a stop request arrives.
 ///
 /// # Errors
-/// The socket cannot be listened on.
+/// Fails if the listener is unusable.
 pub async fn serve(listener: UnixListener, tun: Tun, mtu: watch::Sender<u16>) -> io::Result<()> {
     let mut tunnel = Tunnel { tun, mtu, made: None };
     loop {
@@ -43,18 +43,18 @@ pub async fn serve(listener: UnixListener, tun: Tun, mtu: watch::Sender<u16>) ->
     }
 }
 
-/// By the host's own UDP, and packets of the TUN device.
+/// A WireGuard device between the host's UDP sockets and the TUN device.
 type WireGuard = Device<(UdpSocketFactory, Tun, Tun)>;
 
 struct Tunnel {
     tun: Tun,
     mtu: watch::Sender<u16>,
-    /// Once it has been told what it is, and of a first peer.
+    /// Set once the settings and a first peer are known.
     made: Option<(WireGuard, Settings)>,
 }
 
 impl Tunnel {
-    /// Whether it was told to end.
+    /// Serves one control connection. Returns whether a stop was requested.
     async fn talk(&mut self, stream: UnixStream) -> io::Result<bool> {
         let (reader, mut writer) = stream.into_split();
         let mut reader = BufReader::new(reader).take(LONGEST_LINE);
@@ -64,8 +64,8 @@ impl Tunnel {
                 Ok(Request::Set(settings)) => (self.set(settings).await, false),
                 Ok(Request::Show) => (Response::State(self.state().await), false),
                 Ok(Request::Stop) => (Response::Stopping, true),
-                // The text of the error could show a key.
-                Err(_) => (Response::Failed { reason: "it is no request".to_owned() }, false),
+                // Omit the parse error, which could reveal a key.
+                Err(_) => (Response::Failed { reason: "invalid request".to_owned() }, false),
             };
             line = String::new();
             reader.set_limit(LONGEST_LINE);
@@ -107,7 +107,7 @@ impl Tunnel {
             return Ok(());
         };
         if present.private_key != settings.private_key || present.port != settings.port {
-            return Err("an interface keeps its key and its port for life".to_owned());
+            return Err("an interface's key and port cannot be changed".to_owned());
         }
         let had: BTreeMap<PublicKey, _> = present.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
         let has: BTreeMap<PublicKey, _> = settings.peers.iter().map(|peer| (peer.public_key, peer.endpoint)).collect();
@@ -116,7 +116,7 @@ impl Tunnel {
                 for key in had.keys().filter(|key| !has.contains_key(key)) {
                     device.remove_peer(&x25519::PublicKey::from(*key.as_bytes())).await;
                 }
-                // One that is as it was is left alone: where it was heard last may be better than what was said.
+                // Skip unchanged peers: their last seen endpoint may be better than the configured one.
                 for new in settings.peers.iter().filter(|new| had.get(&new.public_key) != Some(&new.endpoint)) {
                     device.add_or_update_peer(peer(new)).await;
                 }

@@ -11,14 +11,14 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use sha2::{Digest as _, Sha256};
 use zeroize::Zeroizing;
 
-/// Addresses within tunnels begin with this: unique local addresses (RFC 4193) that never leave the tunnels.
+/// The prefix of tunnel addresses: unique local addresses (RFC 4193) that never leave the tunnels.
 pub const PREFIX: Ipv6Addr = Ipv6Addr::new(0xfd73, 0x7461, 0x636b, 0, 0, 0, 0, 0);
-/// The bits of [`PREFIX`] that are the same for all.
+/// The prefix length of [`PREFIX`].
 pub const PREFIX_LENGTH: u8 = 48;
 
-/// What is no key.
+/// A string that is not a valid key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("a key is 32 bytes in base64")]
+#[error("invalid key: expected 32 bytes in base64")]
 pub struct KeyError;
 
 fn decode(text: &str) -> Result<[u8; 32], KeyError> {
@@ -26,26 +26,24 @@ fn decode(text: &str) -> Result<[u8; 32], KeyError> {
     <[u8; 32]>::try_from(bytes.as_slice()).map_err(|_| KeyError)
 }
 
-/// What others know a host by.
+/// A host's public key, which identifies it to its peers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct PublicKey([u8; 32]);
 
 impl PublicKey {
-    /// Of its bytes.
     #[must_use]
     pub const fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
     }
 
-    /// Its bytes.
     #[must_use]
     pub const fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// The one address that a host has within tunnels by this key: 80 bits of a hash under [`PREFIX`], so that it needs no
-    /// agreement, and nobody can have another's.
+    /// The tunnel address for this key: 80 bits of its hash under [`PREFIX`]. It needs no coordination, and no host can
+    /// claim another's.
     #[must_use]
     pub fn address(&self) -> Ipv6Addr {
         let digest = Sha256::digest(self.0);
@@ -91,24 +89,23 @@ impl From<PublicKey> for String {
     }
 }
 
-/// What a host keeps to itself. Its memory is cleared when it is dropped, and it is never shown.
+/// A host's private key. It is zeroed on drop and never displayed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct PrivateKey(Zeroizing<[u8; 32]>);
 
 impl PrivateKey {
-    /// A new one, of the kernel's random bytes.
+    /// Generates a key from the kernel's random number generator.
     #[must_use]
     pub fn generate() -> Self {
         Self(Zeroizing::new(x25519_dalek::StaticSecret::random().to_bytes()))
     }
 
-    /// Its bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &[u8; 32] {
         &self.0
     }
 
-    /// What belongs to it.
+    /// Derives the public key.
     #[must_use]
     pub fn public(&self) -> PublicKey {
         let secret = x25519_dalek::StaticSecret::from(*self.0);
@@ -141,14 +138,14 @@ mod tests {
 
     /// The keys of RFC 7748, section 6.1.
     #[test]
-    fn the_public_key_is_that_of_the_standard() {
+    fn public_key_matches_the_rfc_test_vector() {
         let alice = "dwdtCnMYpX08FsFyUbJmRd9ML4frwJkqsXf7pR25LCo=";
         let alice: PrivateKey = serde_json::from_value(alice.into()).unwrap();
         assert_eq!(alice.public().to_string(), "hSDwCYkwp1R0i33ctD73Wg2/Og0mOBr066SpjqqbTmo=");
     }
 
     #[test]
-    fn keys_are_written_and_read_and_private_ones_never_shown() {
+    fn keys_round_trip_and_private_keys_are_never_displayed() {
         let key = PrivateKey::generate();
         let text = serde_json::to_string(&key).unwrap();
         assert_eq!(serde_json::from_str::<PrivateKey>(&text).unwrap(), key);
@@ -163,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn every_key_has_an_address_of_its_own_under_the_prefix() {
+    fn every_key_has_a_distinct_address_under_the_prefix() {
         let one = PrivateKey::generate().public();
         let other = PrivateKey::generate().public();
         assert_ne!(one.address(), other.address());

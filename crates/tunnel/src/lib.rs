@@ -1,7 +1,7 @@
-//! WireGuard keys, the addresses that derive from them, and the protocol between `stackd` and `stack-tunnel`.
+//! WireGuard keys, the addresses derived from them, and the protocol between `stackd` and `stack-tunnel`.
 //!
-//! `stack-tunnel` is WireGuard in user space, for hosts without it in the kernel: one process for each interface. It is a
-//! separate process, so traffic continues during a restart of `stackd`.
+//! `stack-tunnel` is user-space WireGuard for hosts whose kernel lacks it, with one process per interface. It is a
+//! separate process so that traffic continues while `stackd` restarts.
 
 pub mod key;
 pub mod protocol;

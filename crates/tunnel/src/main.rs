@@ -1,7 +1,7 @@
-//! `stack-tunnel`: one WireGuard interface in user space, started by `stackd`.
+//! `stack-tunnel`: one user-space WireGuard interface, started by `stackd`.
 //!
-//! `stack-tunnel INTERFACE` creates the interface in its network namespace. Standard input is a listening socket, over which it
-//! gets its key and peers. It ends on request, or when its interface is deleted.
+//! `stack-tunnel INTERFACE` creates the interface in its network namespace. Stdin is a listening socket on which it
+//! receives its key and peers. It exits on request, or when its interface is deleted.
 
 mod device;
 mod tun;
@@ -14,9 +14,9 @@ use std::process::ExitCode;
 use tokio::sync::watch;
 use tracing_subscriber::EnvFilter;
 
-/// Of the interface until it is told another.
+/// The interface's initial MTU.
 const MTU: u16 = 1420;
-/// Owns nothing, and may do nothing.
+/// The id of the unprivileged user `nobody`.
 const NOBODY: u32 = 65534;
 
 type Outcome = Result<(), Box<dyn std::error::Error>>;
@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // If even this cannot be written there is nothing left to do.
+            // There is nowhere to report a failure to write to stderr.
             let _ = writeln!(std::io::stderr(), "stack-tunnel: {error}");
             ExitCode::FAILURE
         }
@@ -53,15 +53,15 @@ fn run(interface: &str) -> Outcome {
     })
 }
 
-/// Moves standard input out of the way.
+/// Moves stdin to another file descriptor.
 fn take_standard_input() -> std::io::Result<OwnedFd> {
     let input = std::io::stdin().as_fd().try_clone_to_owned()?;
     nix::unistd::dup2_stdin(std::fs::OpenOptions::new().read(true).open("/dev/null")?)?;
     Ok(input)
 }
 
-/// What needs rights is done: a defect in what reads packets from the network meets none. Other processes of nobody may not
-/// look into this one either, as it is not dumpable any more.
+/// Drops privileges after setup, to contain bugs in packet parsing. The process also becomes non-dumpable, so other
+/// processes of `nobody` cannot inspect it.
 fn become_nobody() -> nix::Result<()> {
     nix::sys::prctl::set_no_new_privs()?;
     nix::unistd::setgroups(&[])?;

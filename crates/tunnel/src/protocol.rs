@@ -1,4 +1,4 @@
-//! The protocol between `stackd` and `stack-tunnel` on a local socket: lines of JSON, one answer for each request.
+//! The protocol between `stackd` and `stack-tunnel` on a Unix socket: JSON lines, one response per request.
 
 use std::net::SocketAddr;
 
@@ -6,84 +6,79 @@ use serde::{Deserialize, Serialize};
 
 use crate::key::{PrivateKey, PublicKey};
 
-/// The longest line that is read, in bytes: some 20,000 peers.
+/// Maximum line length in bytes, enough for about 20,000 peers.
 pub const LONGEST_LINE: u64 = 4 * 1024 * 1024;
 
-/// To the tunnel.
+/// A request to the tunnel process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Request {
-    /// Be like this, and say what is so.
+    /// Apply these settings and return the state.
     Set(Settings),
-    /// Say what is so.
+    /// Return the state.
     Show,
-    /// End.
+    /// Exit.
     Stop,
 }
 
-/// What an interface should be: whole.
+/// The complete desired state of an interface.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
-    /// Whose interface it is. An interface keeps its key for life.
+    /// Cannot change during the interface's lifetime.
     pub private_key: PrivateKey,
     /// The UDP port that it listens on.
     pub port: u16,
-    /// Of the interface, in bytes.
+    /// The interface's MTU in bytes.
     pub mtu: u16,
-    /// Everybody whom it speaks to.
     pub peers: Vec<Peer>,
 }
 
-/// Somebody at the other end. Packets for [`PublicKey::address`] go there, and only packets from it are taken.
+/// A remote peer. Packets to [`PublicKey::address`] are sent to it, and only packets from that address are accepted
+/// from it.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Peer {
-    /// The public key.
     pub public_key: PublicKey,
-    /// Where its interface listens.
+    /// The address that the peer listens on.
     pub endpoint: SocketAddr,
 }
 
-/// From the tunnel.
+/// A response from the tunnel process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Response {
-    /// What is so.
     State(State),
-    /// It ends.
     Stopping,
-    /// It could not.
     Failed {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
-/// What an interface is.
+/// The current state of an interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct State {
-    /// Of its key; `None`: it has none yet.
+    /// `None` if it has no key yet.
     pub public_key: Option<PublicKey>,
     /// The UDP port that it listens on.
     pub port: u16,
-    /// In the order of their keys.
+    /// Sorted by key.
     pub peers: Vec<PeerState>,
 }
 
-/// What is known of somebody at the other end.
+/// The current state of a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct PeerState {
-    /// The public key.
     pub public_key: PublicKey,
-    /// Where it was heard last, or is expected.
+    /// The last seen or configured endpoint.
     pub endpoint: Option<SocketAddr>,
-    /// Since both last agreed on keys for packets; `None`: they never did.
+    /// Seconds since the last handshake; `None` if there was none.
     pub handshake_seconds: Option<u64>,
-    /// Bytes that came from there.
+    /// Bytes received from the peer.
     pub received: u64,
-    /// Bytes that went there.
+    /// Bytes sent to the peer.
     pub sent: u64,
 }

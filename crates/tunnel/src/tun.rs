@@ -13,16 +13,16 @@ use gotatun::tun::{IpRecv, IpSend, MtuWatcher};
 use tokio::io::unix::AsyncFd;
 use tokio::sync::watch;
 
-/// A device that is down is looked at again after this time.
+/// Retry interval while the device is down.
 const DOWN: Duration = Duration::from_millis(50);
 
-/// Of linux/if_tun.h: packets of the IP layer, without a header before them, on a device that nobody else has open.
+/// From linux/if_tun.h: IP packets, no packet information header, exclusive creation.
 const FLAGS: u16 = 0x0001 | 0x1000 | 0x8000;
 
-// Says which device an open `/dev/net/tun` is (`TUNSETIFF` of linux/if_tun.h).
+// Binds an open `/dev/net/tun` to a device (`TUNSETIFF` in linux/if_tun.h).
 nix::ioctl_write_ptr_bad!(set_interface, nix::request_code_write!(b'T', 202, size_of::<libc::c_int>()), libc::ifreq);
 
-/// A TUN device, which is there as long as one of its clones.
+/// A TUN device. It exists until the last clone is dropped.
 #[derive(Clone)]
 pub struct Tun {
     device: Arc<AsyncFd<File>>,
@@ -30,24 +30,24 @@ pub struct Tun {
 }
 
 impl Tun {
-    /// Makes the device `name` in the network namespace of the calling thread. Its MTU is said by `mtu`.
+    /// Creates the device `name` in the calling thread's network namespace. `mtu` supplies its MTU.
     ///
     /// # Errors
-    /// There is no `/dev/net/tun`, the name is no name or is taken, or the process may not.
+    /// Fails if `/dev/net/tun` is missing, the name is invalid or taken, or permission is denied.
     pub fn make(name: &str, mtu: watch::Receiver<u16>) -> io::Result<Self> {
         let device = File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")?;
-        // SAFETY: all fields of the structure are plain data, for which zeros are a value.
+        // SAFETY: all fields are plain data, for which all zeros is valid.
         let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
         if name.len() >= request.ifr_name.len() {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the name of an interface has at most 15 bytes"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "an interface name is limited to 15 bytes"));
         }
         for (place, byte) in request.ifr_name.iter_mut().zip(name.bytes()) {
             *place = libc::c_char::from_ne_bytes([byte]);
         }
         request.ifr_ifru.ifru_flags = libc::c_short::from_ne_bytes(FLAGS.to_ne_bytes());
-        // SAFETY: the request outlives the call, and the kernel reads and writes nothing beyond it.
+        // SAFETY: the request outlives the call, and the kernel accesses nothing beyond it.
         unsafe { set_interface(device.as_raw_fd(), &raw const request) }?;
-        // SAFETY: a file's descriptor is its own, the same for life, and open until the file is dropped.
+        // SAFETY: the file owns its descriptor, which stays the same and open until the file is dropped.
         let device = unsafe { AsyncFd::register(device) }.map_err(io::Error::from)?;
         Ok(Self { device: Arc::new(device), mtu })
     }
@@ -59,7 +59,7 @@ impl IpSend for Tun {
         loop {
             let mut ready = self.device.writable().await?;
             match ready.try_io(|device| device.get_ref().write(&bytes)) {
-                // A packet that the kernel does not take (the device is down, say) is lost as on any link.
+                // Drop a packet that the kernel rejects (e.g. while the device is down), as any link would.
                 Ok(Err(error)) if is_of_the_packet(&error) => return Ok(()),
                 Ok(written) => return written.map(drop),
                 Err(_would_block) => {}
@@ -68,7 +68,7 @@ impl IpSend for Tun {
     }
 }
 
-/// Whether the device goes on after this failure.
+/// Whether the error only affects one packet, leaving the device usable.
 fn is_of_the_packet(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::ENOBUFS | libc::ENOMEM))
 }
@@ -93,7 +93,7 @@ impl IpRecv for Tun {
             packet.truncate(length);
             match packet.try_into_ip() {
                 Ok(packet) => return Ok(iter::once(packet)),
-                // Not of the IP layer: nothing that a tunnel could carry.
+                // Skip non-IP packets, which a tunnel cannot carry.
                 Err(_) => packet = pool.get(),
             }
         }

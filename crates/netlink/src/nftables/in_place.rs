@@ -1,7 +1,8 @@
-//! Updates a table whose content is unknown, and keeps its chains and sets.
+//! Updates a table with unknown contents while keeping its chains and sets.
 //!
-//! Deleting a table and creating it again is one transaction, but not atomic for packets. While it is committed, a hook has the
-//! old and the new base chain, and a packet can pass the new one before it has rules and the old one after it has lost them.
+//! Deleting and recreating a table is one transaction, but it is not atomic for packets. During the commit, a hook has
+//! both the old and the new base chain, and a packet can pass the new one before it has rules and the old one after it
+//! has lost them.
 
 use std::collections::BTreeMap;
 
@@ -13,7 +14,7 @@ use super::{
 use crate::error::Error;
 use crate::message::{Message, at, find, flag, text, text_of};
 
-/// What cannot be changed of a set.
+/// The immutable properties of a set.
 #[derive(Debug, PartialEq, Eq)]
 struct SetType {
     flags: u32,
@@ -45,7 +46,7 @@ fn delete_elements(table: &Table, map: &Map, keys: &[&Vec<u8>]) -> Message {
 }
 
 impl Nftables {
-    /// False: the kernel has no such table, or a set in it has another type.
+    /// Returns false if the table does not exist or one of its sets has a different type.
     pub(super) fn update_in_place(&self, table: &Table) -> Result<bool, Error> {
         let mut chains = self.chains()?;
         chains.retain(|found| found.family == table.family && found.table == table.name);

@@ -1,5 +1,6 @@
-//! Pure. Converts tables to the kernel's terms: chains with hooks, sets of bytes, rules with expressions on registers
-//! (linux/netfilter/nf_tables.h). Protocol numbers are in network order, register values in the order of the compared field.
+//! Pure. Lowers tables to the kernel's representation: chains with hooks, sets of bytes, and rules made of expressions
+//! on registers (linux/netfilter/nf_tables.h). Protocol numbers are in network byte order, register values in the byte
+//! order of the compared field.
 
 use std::net::IpAddr;
 
@@ -12,15 +13,15 @@ use super::table::{
 use super::{LIST_ELEMENT, VALUE, VERDICT, VERDICT_CHAIN, VERDICT_CODE};
 use crate::message::{Message, octets, text};
 
-/// The registers are 16 places of four bytes, which a value can take several of. A key of several parts has each at the next
-/// place that is free.
+/// There are 16 four-byte registers, and a value can span several. Each part of a concatenated key starts at the next
+/// free register.
 type Register = u32;
-/// The number of the first place (`NFT_REG32_00`), and that of the verdict.
+/// The number of the first register (`NFT_REG32_00`), and the verdict register.
 const FIRST_PLACE: u32 = 8;
 const TO_VERDICT: Option<Register> = None;
-/// Where nothing else is: for clients' addresses.
+/// Registers that nothing else uses, for client addresses.
 const LAST_REGISTERS: Register = 12;
-/// The length of a link's name.
+/// The length of an interface name.
 const NAME_LENGTH: usize = 16;
 
 /// Verdicts (linux/netfilter.h, `enum nft_verdicts`).
@@ -89,7 +90,7 @@ fn compare(rule: Message, place: Register, is_equal: bool, value: impl AsRef<[u8
     })
 }
 
-/// Keeps the bits of a mask.
+/// ANDs the register with a mask.
 fn mask(rule: Message, place: Register, mask: &[u8]) -> Message {
     let length = u32::try_from(mask.len()).unwrap_or_default();
     expression(rule, "bitwise", |data| {
@@ -101,14 +102,14 @@ fn mask(rule: Message, place: Register, mask: &[u8]) -> Message {
     })
 }
 
-/// Goes on if the value is in a set.
+/// Matches on set membership.
 fn is_in(rule: Message, set: &str, place: Register, is_member: bool) -> Message {
     expression(rule, "lookup", |data| {
         data.with(1, text(set)).with(2, register(Some(place))).with(5, be(u32::from(!is_member)))
     })
 }
 
-/// Puts what a map has for the value into another register.
+/// Looks up the value in a map and stores the result in another register.
 fn look_up(rule: Message, map: &str, place: Register, to: Option<Register>) -> Message {
     expression(rule, "lookup", |data| data.with(1, text(map)).with(2, register(Some(place))).with(3, register(to)))
 }
@@ -129,12 +130,12 @@ fn add_verdict(data: Message, code: i32, chain: Option<&str>) -> Message {
     })
 }
 
-/// Answers with a reset of TCP, or that the port is unreachable.
+/// Rejects with a TCP reset or ICMP port unreachable.
 fn reject(rule: Message, by_reset: bool) -> Message {
     expression(rule, "reject", |data| if by_reset { data.with(1, be(1)) } else { data.with(1, be(2)).with(2, [1]) })
 }
 
-/// Where the addresses are in a header: offset of the source, offset of the destination, length.
+/// The source offset, destination offset and length of the addresses in an IP header.
 const fn address_places(family: AddressFamily) -> (u32, u32, u32) {
     match family {
         AddressFamily::Ipv4 => (12, 16, 4),
@@ -150,7 +151,7 @@ const fn family_number(family: AddressFamily) -> u8 {
     }
 }
 
-/// The family that packets are known to be of at a place in a rule: what was compared is not compared again.
+/// The address family that the rule has already matched, so that it is not checked twice.
 type Known = Option<AddressFamily>;
 
 fn of_family(rule: Message, family: AddressFamily, known: &mut Known) -> Message {
@@ -170,7 +171,7 @@ fn destination(rule: Message, family: AddressFamily, to: Register) -> Message {
     payload(rule, Layer::Network, destination, length, to)
 }
 
-/// In TCP, UDP and SCTP alike.
+/// The offset is the same for TCP, UDP and SCTP.
 fn destination_port(rule: Message, to: Register) -> Message {
     payload(rule, Layer::Transport, 2, 2, to)
 }
@@ -179,7 +180,7 @@ fn protocol_and_port(rule: Message) -> Message {
     destination_port(meta(rule, Meta::Protocol, 0), 1)
 }
 
-/// The address in the first places is of this subnet.
+/// Matches if the address in the first registers is in this subnet.
 fn is_of(rule: Message, net: IpNet) -> Message {
     let rule = if net.prefix_len() < net.max_prefix_len() { mask(rule, 0, &octets(net.netmask())) } else { rule };
     compare(rule, 0, true, octets(net.network()))
@@ -202,7 +203,7 @@ fn chance(rule: Message, count: u32, to: Register) -> Message {
     })
 }
 
-/// A number below `count`.
+/// Loads a number below `count`.
 fn choose(rule: Message, family: AddressFamily, choice: Choice, count: u32, to: Register) -> Message {
     match choice {
         Choice::Random => chance(rule, count, to),
@@ -219,7 +220,7 @@ fn choose(rule: Message, family: AddressFamily, choice: Choice, count: u32, to: 
     }
 }
 
-/// Translates the destination to an address in the first places, and perhaps a port.
+/// DNAT to the address in the first registers, optionally with a port.
 fn translate(rule: Message, family: AddressFamily, port: Option<Register>) -> Message {
     const DESTINATION: u32 = 1;
     expression(rule, "nat", |data| {
@@ -232,7 +233,7 @@ fn translate(rule: Message, family: AddressFamily, port: Option<Register>) -> Me
     })
 }
 
-/// The place after an address in the first places.
+/// The first register after an address that starts at register 0.
 const fn after_address(family: AddressFamily) -> Register {
     match family {
         AddressFamily::Ipv4 => 1,
@@ -280,7 +281,7 @@ fn condition(rule: Message, condition: &Condition, known: &mut Known) -> Message
             is_in(destination(protocol_and_port(of_family(rule, *family, known)), *family, 2), set, 0, false)
         }
         Condition::DestinationIsLocal => {
-            // Of the kind of its route, for the destination.
+            // Look up the route type of the destination address.
             let rule = expression(rule, "fib", |data| data.with(1, register(Some(0))).with(2, be(3)).with(3, be(2)));
             compare(rule, 0, true, LOCAL.to_ne_bytes())
         }
@@ -326,7 +327,7 @@ fn action(rule: Message, action: &Action, known: &mut Known) -> Message {
     }
 }
 
-/// The type of a chain, the number of its hook, and its priority there.
+/// A hook's chain type, hook number and priority.
 pub const fn hook(hook: Hook) -> (&'static str, u32, i32) {
     const PREROUTING: u32 = 0;
     const FORWARD: u32 = 2;
@@ -353,7 +354,7 @@ pub const fn table_family(family: Family) -> u8 {
     }
 }
 
-/// The number by which `nft` knows a type, and its length.
+/// The `nft` type id and length of a part.
 const fn part_type(part: PartType) -> (u32, u32) {
     match part {
         PartType::Ipv4 => (7, 4),
@@ -365,7 +366,7 @@ const fn part_type(part: PartType) -> (u32, u32) {
     }
 }
 
-/// The type and the length of several parts. Each begins at a place of its own.
+/// The type id and length of a concatenation. Each part is padded to whole registers.
 pub fn type_of(parts: &[PartType]) -> (u32, u32) {
     match parts {
         [single] => part_type(*single),
@@ -376,12 +377,12 @@ pub fn type_of(parts: &[PartType]) -> (u32, u32) {
     }
 }
 
-/// Whether a key's bytes are in the order of the processor.
+/// Whether a key is in native byte order.
 pub const fn is_of_this_processor(parts: &[PartType]) -> bool {
     matches!(parts, [PartType::Number | PartType::Interface])
 }
 
-/// The type and the length of what a map leads to; `None`: it is a set.
+/// The type id and length of a map's values. `None` for a set.
 pub fn value_type(value: &ValueType) -> Option<(u32, u32)> {
     const TO_CHAIN: u32 = 0xffff_ff00;
     match value {
@@ -391,7 +392,7 @@ pub fn value_type(value: &ValueType) -> Option<(u32, u32)> {
     }
 }
 
-/// The bytes of a key or of data.
+/// Encodes a key or a value.
 pub fn bytes_of(parts: &Key) -> Vec<u8> {
     let mut bytes = Vec::new();
     for part in parts {
@@ -410,7 +411,7 @@ pub fn bytes_of(parts: &Key) -> Vec<u8> {
     bytes
 }
 
-/// An element of a set or a map. To remove one, its key is enough.
+/// Adds a set or map element. Deletion only needs the key.
 pub fn element(list: Message, key: &Key, value: Option<&Value>) -> Message {
     const KEY: u16 = 1;
     const DATA: u16 = 2;
@@ -424,7 +425,7 @@ pub fn element(list: Message, key: &Key, value: Option<&Value>) -> Message {
     })
 }
 
-/// The number of a set in the transaction that makes it, by its place in the table.
+/// A set's id within the transaction that creates it, derived from its position in the table.
 pub fn number_of(map: &Map, all: &[Map]) -> u32 {
     let place = all.iter().position(|other| other.name == map.name).unwrap_or_default();
     u32::try_from(place).unwrap_or_default() + 1

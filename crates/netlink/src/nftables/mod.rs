@@ -1,4 +1,4 @@
-//! nftables: tables as values ([`Table`]), and the tables of the kernel.
+//! nftables: tables as values ([`Table`]), and access to the kernel's tables.
 
 mod in_place;
 mod lowering;
@@ -19,7 +19,7 @@ use crate::error::{Error, was_there};
 use crate::message::{Message, at, attributes, find, flag, text as text_bytes, text_of};
 use crate::socket::Socket;
 
-/// The subsystem of nftables, and its requests (`enum nf_tables_msg_types` of linux/netfilter/nf_tables.h).
+/// The nftables subsystem and its message types (`enum nf_tables_msg_types` in linux/netfilter/nf_tables.h).
 const SUBSYSTEM: u16 = 10;
 const NEW_TABLE: u16 = SUBSYSTEM << 8;
 const GET_TABLE: u16 = NEW_TABLE + 1;
@@ -37,13 +37,13 @@ const NEW_ELEMENT: u16 = NEW_TABLE + 12;
 const GET_ELEMENT: u16 = NEW_TABLE + 13;
 const DELETE_ELEMENT: u16 = NEW_TABLE + 14;
 const GET_GENERATION: u16 = NEW_TABLE + 16;
-/// The beginning and the end of a transaction (linux/netfilter/nfnetlink.h).
+/// The messages that begin and end a transaction (linux/netfilter/nfnetlink.h).
 const BEGIN: u16 = 0x10;
 const END: u16 = 0x11;
 /// The length of `struct nfgenmsg`: family, version, subsystem of a transaction.
 const HEADER: usize = 4;
 
-/// Attributes that several objects have: the table's name, and members of lists.
+/// Attributes shared by several objects: the table name and list elements.
 const TABLE: u16 = 1;
 const LIST_ELEMENT: u16 = 1;
 /// `NFTA_TABLE_FLAGS`.
@@ -62,7 +62,7 @@ mod chain {
     pub const TYPE: u16 = 7;
     pub const HOOK_NUMBER: u16 = 1;
     pub const HOOK_PRIORITY: u16 = 2;
-    /// The hook of packets that are passed on.
+    /// The forward hook.
     pub const FORWARD: u32 = 2;
 }
 
@@ -72,7 +72,7 @@ mod rule {
     pub const HANDLE: u16 = 3;
     pub const EXPRESSIONS: u16 = 4;
     pub const NOTES: u16 = 7;
-    /// Among the notes of programs, each a type, a length and bytes: a comment.
+    /// The comment type in a rule's user data, which is a list of type-length-value entries.
     pub const COMMENT: u8 = 0;
 }
 
@@ -86,57 +86,54 @@ mod set {
     pub const DATA_LENGTH: u16 = 7;
     pub const NUMBER: u16 = 10;
     pub const NOTES: u16 = 13;
-    /// The flag of a map.
+    /// The flag that marks a set as a map.
     pub const MAP: u32 = 8;
     pub const ELEMENTS: u16 = 3;
     pub const ELEMENT_KEY: u16 = 1;
     pub const ELEMENT_DATA: u16 = 2;
 }
 
-/// The note of `nft` that the keys of a set are in the byte order of the processor: a type, a length and a number.
+/// The user data (type, length, value) that tells `nft` that a set's keys are in native byte order.
 const NATIVE_KEYS: [u8; 6] = {
     let [a, b, c, d] = 1u32.to_ne_bytes();
     [0, 4, a, b, c, d]
 };
 
-/// The most elements of one message: a list is one attribute, which has at most 64 KiB.
+/// Maximum elements per message. The list is a single attribute, limited to 64 KiB.
 const ELEMENTS_PER_MESSAGE: usize = 500;
-/// The most bytes of a transaction: a table of some 100,000 elements is one.
+/// Maximum transaction size in bytes. A table of about 100,000 elements must fit into one.
 const LARGEST_TRANSACTION: usize = 64 * 1024 * 1024;
 
-/// A socket for the tables of a network namespace.
+/// An nftables socket for one network namespace.
 ///
-/// The kernel closes it only when it has freed all that transactions have removed, which takes some ten milliseconds.
+/// Closing it blocks until the kernel has freed everything that transactions removed, which takes about ten
+/// milliseconds.
 #[derive(Debug)]
 pub struct Nftables(Socket);
 
-/// A chain that the kernel has.
+/// A chain listed by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundChain {
-    /// That of its table.
+    /// The family of its table.
     pub family: Family,
-    /// Its table.
     pub table: String,
-    /// Its name.
     pub name: String,
-    /// Packets that are passed on enter it, and are dropped unless a rule accepts them.
+    /// The chain is on the forward hook and has a drop policy.
     pub drops_forwarded: bool,
 }
 
-/// A rule that the kernel has.
+/// A rule listed by the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundRule {
-    /// Its chain.
     pub chain: String,
-    /// Its number in the table.
+    /// Identifies the rule within its table.
     pub handle: u64,
-    /// What somebody wrote to it.
     pub comment: String,
-    /// What it does, in the kernel's terms.
+    /// The rule's expressions in the kernel's encoding.
     pub expressions: Vec<u8>,
 }
 
-/// What an element that the kernel has leads to.
+/// The value of an element listed by the kernel.
 #[derive(Debug, PartialEq, Eq)]
 enum Found {
     Member,
@@ -208,7 +205,7 @@ fn elements(kind: u16, flags: u16, table: &Table, map: &Map, some: &[(&Key, &Val
     })
 }
 
-/// What says one change of a table.
+/// Appends the messages for one change to a table.
 fn say(messages: &mut Vec<Message>, table: &Table, change: &Change<'_>) {
     let flush = |chain: &Chain| of_table(DELETE_RULE, 0, table).with(rule::CHAIN, text_bytes(&chain.name));
     match change {
@@ -232,7 +229,7 @@ fn say(messages: &mut Vec<Message>, table: &Table, change: &Change<'_>) {
     }
 }
 
-/// What says a whole table.
+/// Appends the messages that create a whole table.
 fn say_whole(messages: &mut Vec<Message>, table: &Table) {
     messages.push(of_table(NEW_TABLE, flag::CREATE, table));
     messages.extend(table.chains.iter().map(|chain| new_chain(table, chain)));
@@ -296,31 +293,25 @@ fn read_elements(body: &[u8]) -> Option<Vec<(Vec<u8>, Found)>> {
 }
 
 impl Nftables {
-    /// For the network namespace of the calling thread.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Opens a socket in the calling thread's network namespace.
     pub fn open() -> Result<Self, Error> {
         Self::open_at(None)
     }
 
-    /// For another network namespace.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Opens a socket in another network namespace.
     pub fn open_in(netns: impl AsFd) -> Result<Self, Error> {
         Self::open_at(Some(netns.as_fd()))
     }
 
     fn open_at(netns: Option<BorrowedFd<'_>>) -> Result<Self, Error> {
         let socket = Socket::open(SockProtocol::NetlinkNetFilter, netns)?;
-        // The limit of `net.core.wmem_max` is not for who administers the network.
+        // With `CAP_NET_ADMIN`, the `net.core.wmem_max` limit can be exceeded.
         setsockopt(&socket, sockopt::SndBufForce, &LARGEST_TRANSACTION)
             .or_else(|_refused| setsockopt(&socket, sockopt::SndBuf, &LARGEST_TRANSACTION))?;
         Ok(Self(socket))
     }
 
-    /// Carries out all requests at once, or none.
+    /// Executes the requests atomically.
     fn commit(&self, mut requests: Vec<Message>) -> Result<(), Error> {
         let [high, low] = SUBSYSTEM.to_be_bytes();
         requests.insert(0, Message::new(BEGIN, 0, [0, 0, high, low]));
@@ -328,46 +319,39 @@ impl Nftables {
         self.0.transact(&requests)
     }
 
-    /// A number that grows with every change of any table in the namespace.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// A counter that every change to any table in the namespace increments.
     pub fn generation(&self) -> Result<u32, Error> {
         let read = |body: &[u8]| find(body.get(HEADER..)?, 1).and_then(|value| at(value, 0)).map(u32::from_be_bytes);
         Ok(self.0.get(&Message::new(GET_GENERATION, 0, [0; HEADER]), read)?.unwrap_or_default())
     }
 
-    /// Makes a table that is not there yet. Unlike [`Nftables::replace`] it removes nothing, which the end of a socket waits for.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Creates a new table. Unlike [`Nftables::replace`] it deletes nothing, so closing the socket does not block.
     pub fn make(&self, table: &Table) -> Result<(), Error> {
         let mut requests = Vec::new();
         say_whole(&mut requests, table);
         self.commit(requests)
     }
 
-    /// Makes a table, in the place of one that may be there. Connections that are tracked are not touched.
+    /// Creates or replaces a table. Conntrack entries are unaffected.
     ///
-    /// The table is deleted and created again only if it cannot be updated in place: a packet may then meet no rules.
+    /// The table is deleted and recreated only if it cannot be updated in place; a packet may then bypass all rules.
     ///
     /// # Errors
-    /// What the kernel refused; the old rules are then in force.
+    /// On failure, the old rules stay in effect.
     pub fn replace(&self, table: &Table) -> Result<(), Error> {
         if matches!(self.update_in_place(table), Ok(true)) {
             return Ok(());
         }
-        // Made if it is missing, so that there is one to delete: the kernel has a deletion that takes nothing for deleted only
-        // since 6.3.
+        // Create the table first so that the deletion cannot fail. An idempotent deletion exists only since Linux 6.3.
         let mut requests = vec![of_table(NEW_TABLE, flag::CREATE, table), of_table(DELETE_TABLE, 0, table)];
         say_whole(&mut requests, table);
         self.commit(requests)
     }
 
-    /// Changes a table, all at once. `table` is the one that it becomes.
+    /// Applies the changes atomically. `table` is the resulting table.
     ///
     /// # Errors
-    /// What the kernel refused, also when somebody else has changed the table; the old rules are then in force.
+    /// May fail if another process changed the table. On failure, the old rules stay in effect.
     pub fn change(&self, table: &Table, changes: &[Change<'_>]) -> Result<(), Error> {
         if changes.is_empty() {
             return Ok(());
@@ -379,19 +363,13 @@ impl Nftables {
         self.commit(requests)
     }
 
-    /// Removes a table with all that is in it, if it exists. Returns whether it did.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Removes a table and its contents. Returns whether it existed.
     pub fn remove(&self, family: Family, name: &str) -> Result<bool, Error> {
         let table = Table { family, name: name.to_owned(), ..Table::default() };
         was_there(self.commit(vec![of_table(DELETE_TABLE, 0, &table)]))
     }
 
-    /// The names of the tables of a family.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// The names of a family's tables.
     pub fn tables(&self, family: Family) -> Result<Vec<String>, Error> {
         self.0.list(&Message::new(GET_TABLE, flag::DUMP, header(family)), |body| {
             find(body.get(HEADER..)?, TABLE).map(text_of)
@@ -399,17 +377,11 @@ impl Nftables {
     }
 
     /// The chains of all tables.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
     pub fn chains(&self) -> Result<Vec<FoundChain>, Error> {
         self.0.list(&Message::new(GET_CHAIN, flag::DUMP, [0; HEADER]), read_chain)
     }
 
-    /// The rules of a table, in their order in each chain.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// A table's rules, in order within each chain.
     pub fn rules(&self, family: Family, table: &str) -> Result<Vec<FoundRule>, Error> {
         let request = Message::new(GET_RULE, flag::DUMP, header(family)).with(TABLE, text_bytes(table));
         match self.0.list(&request, read_rule) {
@@ -418,10 +390,7 @@ impl Nftables {
         }
     }
 
-    /// Whether the kernel has the elements of this map, and no others.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// Whether the kernel has exactly this map's elements.
     pub fn has_elements(&self, table: &Table, map: &Map) -> Result<bool, Error> {
         let found = self.elements(table, map)?;
         let is_there = |(key, value): (&Key, &Value)| found.get(&lowering::bytes_of(key)) == Some(&Found::of(value));
@@ -433,10 +402,7 @@ impl Nftables {
         Ok(self.0.list(&request, read_elements)?.into_iter().flatten().collect())
     }
 
-    /// Changes a chain of somebody else's table: rules go by their handles, and others are added at its end, with comments.
-    ///
-    /// # Errors
-    /// What the kernel refused; nothing is changed then.
+    /// Atomically edits a chain in a foreign table: deletes rules by handle, and appends new ones with comments.
     pub fn amend(&self, of: &FoundChain, gone: &[u64], new: &[(Rule, String)]) -> Result<(), Error> {
         let removals = gone.iter().map(|handle| {
             Message::new(DELETE_RULE, 0, header(of.family))

@@ -1,65 +1,53 @@
-//! Pure. Tables as values, and their differences.
+//! Pure. Tables as values, and their diffs.
 //!
-//! Keep the number of rules independent of the number of objects, and put the objects into maps. Then packets need few look-ups,
-//! and a change is a few elements.
+//! Keep the number of rules independent of the number of objects, and put the objects into maps. Packets then need few
+//! lookups, and a change only touches a few elements.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 
-/// The packets that a table is for.
+/// The address families that a table handles.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Family {
     /// IPv4 and IPv6.
     #[default]
     Inet,
-    /// IPv4.
     Ip,
-    /// IPv6.
     Ip6,
 }
 
-/// A table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Table {
-    /// The packets that it is for.
     pub family: Family,
-    /// Its name.
     pub name: String,
-    /// Its sets and maps.
     pub maps: Vec<Map>,
-    /// In the order in which they are made: a chain stands before those that go to it.
+    /// In creation order: a chain precedes those that jump to it.
     pub chains: Vec<Chain>,
 }
 
-/// A set, or a map.
+/// A set or a map.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Map {
     /// Unique in the table.
     pub name: &'static str,
     /// The types of a key's parts.
     pub key: &'static [PartType],
-    /// What a key leads to.
     pub value: ValueType,
-    /// By key.
     pub elements: BTreeMap<Key, Value>,
 }
 
-/// Two families of addresses, which maps and rules are for one of.
+/// An IP address family. Each map or rule applies to one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum AddressFamily {
-    /// IPv4.
     Ipv4,
-    /// IPv6.
     Ipv6,
 }
 
 impl AddressFamily {
-    /// Both.
     pub const BOTH: [Self; 2] = [Self::Ipv4, Self::Ipv6];
 
-    /// That of an address.
     #[must_use]
     pub const fn of(address: IpAddr) -> Self {
         match address {
@@ -72,34 +60,25 @@ impl AddressFamily {
 /// The type of a part of a key or a value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PartType {
-    /// An IPv4 address.
     Ipv4,
-    /// An IPv6 address.
     Ipv6,
-    /// A number.
     Number,
-    /// A transport protocol.
     Protocol,
-    /// A port.
     Port,
-    /// A link's name.
+    /// An interface name.
     Interface,
 }
 
 /// A part of a key or a value.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
-    /// An IPv4 address.
     Ipv4(Ipv4Addr),
-    /// An IPv6 address.
     Ipv6(Ipv6Addr),
-    /// A number.
     Number(u32),
-    /// The number of a transport protocol.
+    /// An IP protocol number.
     Protocol(u8),
-    /// A port.
     Port(u16),
-    /// A link's name.
+    /// An interface name.
     Interface(String),
 }
 
@@ -112,28 +91,25 @@ impl From<IpAddr> for Part {
     }
 }
 
-/// The parts that an element is found by.
+/// A concatenated element key.
 pub type Key = Vec<Part>;
 
-/// What the keys of a set or map lead to.
+/// The type of a map's values.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ValueType {
-    /// Nothing: it is a set.
+    /// No values: a set.
     Nothing,
-    /// A chain.
     Chain,
-    /// Data.
     Data(&'static [PartType]),
 }
 
-/// What a key leads to.
+/// The value of an element.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// Nothing: the key is a member of a set.
+    /// No value: the key is a member of a set.
     Member,
-    /// On to this chain, and no way back.
+    /// A `goto` to this chain, which does not return.
     Goto(String),
-    /// Data.
     Data(Vec<Part>),
 }
 
@@ -142,183 +118,175 @@ pub enum Value {
 pub struct Chain {
     /// Unique in the table.
     pub name: String,
-    /// Where packets enter it; `None`: only from other chains.
+    /// `None` for a regular chain, which is only entered from other chains.
     pub hook: Option<Hook>,
     /// In order.
     pub rules: Vec<Rule>,
 }
 
-/// Where packets enter a chain. The policy is always to accept.
+/// The hook of a base chain. The policy is always accept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
-    /// A filter before connection tracking of packets that arrive.
+    /// Filters incoming packets before conntrack.
     RawPrerouting,
-    /// A filter before connection tracking of packets that are sent.
+    /// Filters locally generated packets before conntrack.
     RawOutput,
-    /// A filter after connection tracking and before translation of packets that are sent.
+    /// Filters locally generated packets after conntrack and before NAT.
     FilterOutput,
-    /// A filter after translation of packets that are sent.
+    /// Filters locally generated packets after NAT.
     FilterTranslatedOutput,
-    /// A filter of packets that are passed on.
+    /// Filters forwarded packets.
     FilterForward,
-    /// Destinations of packets that arrive.
+    /// DNAT for incoming packets.
     TranslatePrerouting,
-    /// Destinations of packets that are sent.
+    /// DNAT for locally generated packets.
     TranslateOutput,
-    /// Sources of packets that leave.
+    /// SNAT for outgoing packets.
     TranslatePostrouting,
 }
 
-/// What happens to packets that match every condition.
+/// An action for packets that match all conditions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rule {
-    /// All of them must hold.
     pub conditions: Vec<Condition>,
-    /// What is then done.
     pub action: Action,
 }
 
 /// A condition on a packet.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Condition {
-    /// It came in through this link.
+    /// The input interface is this one.
     Input(String),
-    /// It came in through another link.
+    /// The input interface is not this one.
     InputNot(String),
-    /// It leaves through this link.
+    /// The output interface is this one.
     Output(String),
-    /// It leaves through another link.
+    /// The output interface is not this one.
     OutputNot(String),
-    /// It came in through a link of this set.
+    /// The input interface is in this set.
     InputIn(&'static str),
-    /// It leaves through a link of this set.
+    /// The output interface is in this set.
     OutputIn(&'static str),
-    /// It came in and leaves through a pair of links of this set.
+    /// The pair of input and output interface is in this set.
     PassesBetween(&'static str),
-    /// It comes from this subnet.
+    /// The source is in this subnet.
     Source(IpNet),
-    /// It comes from an address of this set.
+    /// The source is in this set.
     SourceIn(AddressFamily, &'static str),
-    /// It goes to this subnet.
+    /// The destination is in this subnet.
     Destination(IpNet),
-    /// It goes to an address of this set.
+    /// The destination is in this set.
     DestinationIn(AddressFamily, &'static str),
-    /// It goes to an address that is not in this set.
+    /// The destination is not in this set.
     DestinationNotIn(AddressFamily, &'static str),
-    /// Its protocol and destination port are in this set.
+    /// The protocol and destination port are in this set.
     PortIn(&'static str),
-    /// Its protocol, destination port and address are not in this set.
+    /// The protocol, destination port and destination address are not in this set.
     PortAtNotIn(AddressFamily, &'static str),
-    /// It goes to an address of the host.
+    /// The destination is a local address.
     DestinationIsLocal,
-    /// It is of this family.
     Family(AddressFamily),
-    /// The number of its transport protocol.
+    /// The IP protocol number.
     Protocol(u8),
-    /// It goes to this port of whichever transport protocol.
+    /// The destination port, for any transport protocol.
     Port(u16),
-    /// The payload after its UDP header begins with this byte.
+    /// The UDP payload starts with this byte.
     UdpPayloadStartsWith(u8),
-    /// It begins a connection.
+    /// The packet starts a new connection.
     New,
-    /// It belongs to a connection that is known.
+    /// The packet belongs to an established or related connection.
     Established,
-    /// Its connection's destination was translated.
+    /// The packet's connection has DNAT.
     DestinationTranslated,
-    /// Chance decides: one packet in so many.
+    /// Matches one in this many packets at random.
     OneIn(u32),
 }
 
-/// How one of several is chosen.
+/// How a backend is selected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
-    /// By chance, for each connection anew.
+    /// Randomly, per connection.
     Random,
-    /// By the client's address.
+    /// By a hash of the client's address.
     Source,
 }
 
-/// What is done with a packet.
+/// The action of a rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// It passes this chain.
     Accept,
-    /// It is gone.
     Drop,
-    /// It is gone, and a TCP reset is the answer. The rule must be for TCP alone.
+    /// Rejects with a TCP reset. The rule must match only TCP.
     Reset,
-    /// It is gone, and an ICMP "port unreachable" is the answer.
+    /// Rejects with ICMP "port unreachable".
     Refuse,
-    /// Its connection is not tracked.
+    /// Bypasses conntrack.
     Untracked,
-    /// Its source becomes the address of the link that it leaves through.
+    /// SNAT to the address of the output interface.
     Masquerade,
-    /// Its destination becomes this.
+    /// DNAT to this address and port.
     Translate(IpAddr, u16),
-    /// On to this chain, and no way back.
+    /// A `goto` to this chain, which does not return.
     Goto(String),
-    /// On to the chain that this map names for its destination address.
+    /// Goes to the chain that this map has for the destination address.
     LookUpDestination(AddressFamily, &'static str),
-    /// On to the chain that this map names for its protocol and destination port.
+    /// Goes to the chain that this map has for the protocol and destination port.
     LookUpPort(&'static str),
-    /// Its destination address becomes what this map has for it and a number below `count`.
+    /// DNAT to the address that this map has for the destination address and an index below `count`.
     TranslateAddress {
-        /// Of the packet.
         family: AddressFamily,
-        /// Address and number to address.
+        /// Maps an address and an index to an address.
         map: &'static str,
-        /// How many numbers there are.
+        /// The number of backends.
         count: u32,
-        /// How the number is chosen.
+        /// How the index is chosen.
         choice: Choice,
     },
-    /// Its destination address and port become what this map has for its protocol, its port and a number below `count`.
+    /// DNAT to the address and port that this map has for the protocol, the port and an index below `count`.
     TranslatePort {
-        /// Of the packet.
         family: AddressFamily,
-        /// Protocol, port and number to address and port.
+        /// Maps a protocol, a port and an index to an address and a port.
         map: &'static str,
-        /// How many numbers there are.
+        /// The number of backends.
         count: u32,
-        /// How the number is chosen.
+        /// How the index is chosen.
         choice: Choice,
     },
 }
 
-/// The addresses of clients are mixed with it where they choose one of several.
+/// The seed for hashing client addresses.
 pub(super) const SOURCE_SEED: u32 = 0x5eed_4792;
 
 impl Table {
-    /// A map by its name.
+    /// Finds a map by name.
     #[must_use]
     pub fn map(&self, name: &str) -> Option<&Map> {
         self.maps.iter().find(|map| map.name == name)
     }
 
-    /// A chain by its name.
+    /// Finds a chain by name.
     #[must_use]
     pub fn chain(&self, name: &str) -> Option<&Chain> {
         self.chains.iter().find(|chain| chain.name == name)
     }
 }
 
-/// One change of a table. In the order in which they are listed they leave no element that leads to a chain that is gone.
+/// One change to a table. Applied in the order of the variants, changes never leave an element pointing to a deleted
+/// chain.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change<'a> {
-    /// The elements with these keys go.
     RemoveElements(&'a Map, Vec<(&'a Key, &'a Value)>),
-    /// This chain goes, with its rules.
+    /// Removes a chain and its rules.
     RemoveChain(&'a Chain),
-    /// This chain comes, without its rules.
+    /// Adds an empty chain.
     AddChain(&'a Chain),
-    /// The rules of this chain become these.
+    /// Replaces a chain's rules.
     SetRules(&'a Chain),
-    /// These elements come.
     AddElements(&'a Map, Vec<(&'a Key, &'a Value)>),
 }
 
-/// What leads from one table to another of the same name. `None`: only making it anew does, because its maps are others, or
-/// a chain has another hook.
+/// The changes that turn one table into another of the same name. `None` if the table must be recreated, because its
+/// maps or a chain's hook differ.
 #[must_use]
 pub fn difference<'a>(have: &'a Table, want: &'a Table) -> Option<Vec<Change<'a>>> {
     let same_maps = (have.family, &have.name) == (want.family, &want.name)
@@ -340,7 +308,7 @@ pub fn difference<'a>(have: &'a Table, want: &'a Table) -> Option<Vec<Change<'a>
             changes.push(Change::RemoveElements(have, gone));
         }
     }
-    // Those that others go to stand first, so they leave last.
+    // Jump targets come first, so remove chains in reverse order.
     let left = have.chains.iter().rev().filter(|chain| want.chain(&chain.name).is_none());
     changes.extend(left.map(Change::RemoveChain));
     let changed: Vec<_> = want.chains.iter().filter(|chain| have.chain(&chain.name) != Some(chain)).collect();

@@ -35,7 +35,7 @@ impl fmt::Display for Part {
     }
 }
 
-/// The name of a protocol by IANA's registry.
+/// The IANA name of a protocol.
 fn protocol(number: u8) -> String {
     let name = match number {
         1 => "icmp",
@@ -165,7 +165,7 @@ impl fmt::Display for Action {
     }
 }
 
-/// As `nft list table` shows it.
+/// Formats the table like `nft list table`.
 impl fmt::Display for Table {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(formatter, "table {} {} {{", self.family, self.name)?;

@@ -1,4 +1,4 @@
-//! Addresses of links.
+//! Interface addresses.
 
 use std::net::IpAddr;
 
@@ -18,7 +18,7 @@ const HEADER: usize = 8;
 const ADDRESS: u16 = 1;
 const LOCAL: u16 = 2;
 const BROADCAST: u16 = 4;
-/// Whoever gives out the addresses knows that each is unique, so the kernel does not look for duplicates (`IFA_F_NODAD`).
+/// Skips duplicate address detection, since the allocator guarantees uniqueness (`IFA_F_NODAD`).
 const NO_DETECTION: u8 = 2;
 
 fn request(kind: u16, flags: u16, link: u32, net: IpNet) -> Message {
@@ -28,8 +28,8 @@ fn request(kind: u16, flags: u16, link: u32, net: IpNet) -> Message {
     Message::new(kind, flags, header).with(LOCAL, octets(address)).with(ADDRESS, octets(address))
 }
 
-/// With the broadcast address of the subnet: programs ask the interface for it, and the kernel sets none by itself. A subnet
-/// of two addresses has none (RFC 3021).
+/// Includes the subnet's broadcast address, which programs query and the kernel does not set by default. A /31 has none
+/// (RFC 3021).
 fn addition(flags: u16, link: u32, net: IpNet) -> Message {
     let broadcast = match net {
         IpNet::V4(net) if net.prefix_len() < 31 => Some(net.broadcast().octets()),
@@ -41,40 +41,28 @@ fn addition(flags: u16, link: u32, net: IpNet) -> Message {
 fn read(body: &[u8]) -> Option<(u32, IpNet)> {
     let [_, length, ..]: [u8; 4] = at(body, 0)?;
     let rest = body.get(HEADER..)?;
-    // Where two ends of a link have addresses, the second attribute is that of the other one.
+    // On a point-to-point link, the `ADDRESS` attribute holds the peer's address.
     let address: IpAddr = message::address(find(rest, LOCAL).or_else(|| find(rest, ADDRESS))?)?;
     Some((u32::from_ne_bytes(at(body, 4)?), IpNet::new(address, length).ok()?))
 }
 
 impl Rtnetlink {
-    /// All addresses, each with the index of its link.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// All addresses, each with its link's index.
     pub fn addresses(&self) -> Result<Vec<(u32, IpNet)>, Error> {
         self.0.list(&Message::new(GET, flag::DUMP, [0; HEADER]), read)
     }
 
-    /// Gives a link an address with the length of its subnet.
-    ///
-    /// # Errors
-    /// What the kernel refused, also when the link has it.
+    /// Adds an address with its prefix length to a link. Fails if the link already has it.
     pub fn add_address(&self, link: u32, address: impl Into<IpNet>) -> Result<(), Error> {
         self.0.request(&addition(flag::EXCLUSIVE, link, address.into()))
     }
 
-    /// Gives a link an address, unless it has it.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Adds an address to a link unless it is already there.
     pub fn ensure_address(&self, link: u32, address: impl Into<IpNet>) -> Result<(), Error> {
         self.0.request(&addition(flag::REPLACE, link, address.into()))
     }
 
-    /// Takes an address from a link, if it has it. Returns whether it did.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Removes an address from a link. Returns whether it was there.
     pub fn remove_address(&self, link: u32, address: impl Into<IpNet>) -> Result<bool, Error> {
         was_there(self.0.request(&request(DELETE, 0, link, address.into())))
     }

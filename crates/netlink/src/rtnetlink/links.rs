@@ -1,4 +1,4 @@
-//! Links that exist.
+//! Lookup, modification and removal of links.
 
 use std::net::IpAddr;
 
@@ -10,7 +10,7 @@ const NEW: u16 = 16;
 const DELETE: u16 = 17;
 const GET: u16 = 18;
 
-/// The length of `struct ifinfomsg`: family, type, index, flags, and which flags are meant.
+/// The length of `struct ifinfomsg`: family, type, index, flags, change mask.
 const HEADER: usize = 16;
 /// The flag `IFF_UP`.
 const UP: u32 = 1;
@@ -42,59 +42,55 @@ pub(super) mod vxlan {
     pub const LOCAL6: u16 = 17;
 }
 
-/// How a link finds its own IPv6 address: not at all (`IFLA_INET6_ADDR_GEN_MODE`, `IN6_ADDR_GEN_MODE_NONE`).
+/// Disables IPv6 address generation (`IFLA_INET6_ADDR_GEN_MODE`, `IN6_ADDR_GEN_MODE_NONE`).
 const ADDRESS_GENERATION: u16 = 8;
 const NO_ADDRESS: u8 = 1;
 const IPV6: u16 = 10;
 
-/// A link.
+/// A network interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
-    /// Its number in the namespace.
     pub index: u32,
-    /// Its name.
     pub name: String,
-    /// `bridge`, `veth`, `vxlan` and so on; empty for a physical one.
+    /// `bridge`, `veth`, `vxlan` and so on; empty for a physical interface.
     pub kind: String,
     /// In bytes.
     pub mtu: u32,
-    /// Its link-layer address, if that has six bytes.
+    /// The MAC address, if the hardware address has six bytes.
     pub address: Option<MacAddress>,
-    /// Whether it is set up.
     pub is_up: bool,
-    /// The index of the bridge that it is a port of.
+    /// The index of the bridge that it is attached to.
     pub master: Option<u32>,
-    /// The settings of a VXLAN link.
     pub vxlan: Option<Vxlan>,
-    /// The flags of a port of a bridge that are set.
+    /// The enabled bridge port flags.
     pub port_flags: Vec<PortFlag>,
 }
 
 /// The settings of a VXLAN link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Vxlan {
-    /// The network identifier.
+    /// The VNI.
     pub id: u32,
-    /// The source address; `None`: that of the route.
+    /// The source address. `None`: taken from the route.
     pub local: Option<IpAddr>,
     /// The UDP port.
     pub port: u16,
-    /// Addresses are learned from packets.
+    /// Whether MAC learning is enabled.
     pub learning: bool,
-    /// The link answers for its neighbours.
+    /// Whether the device proxies ARP and NDP for its neighbours.
     pub proxy: bool,
 }
 
-/// A flag of a port of a bridge.
+/// A bridge port flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortFlag {
-    /// Packets can leave by the port that they came from.
+    /// Frames may leave through the port they came from.
     Hairpin,
-    /// Addresses are learned from packets.
+    /// Source addresses of incoming frames are learned.
     Learning,
-    /// Packets to unknown addresses leave by it.
+    /// Frames for unknown addresses are flooded to this port.
     UnicastFlood,
-    /// It exchanges no packets with other isolated ports.
+    /// The port cannot exchange frames with other isolated ports.
     Isolated,
 }
 
@@ -112,22 +108,18 @@ impl PortFlag {
     }
 }
 
-/// A change of a link.
+/// A change to a link.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LinkChange {
-    /// It is set up.
     Up,
-    /// It is set down.
     Down,
-    /// Another MTU, in bytes.
+    /// In bytes.
     Mtu(u32),
-    /// Another link-layer address.
     Address(MacAddress),
-    /// It becomes a port of the bridge with this index; `None`: of none.
+    /// Attaches the link to the bridge with this index, or detaches it if `None`.
     Master(Option<u32>),
-    /// A flag of a port of a bridge.
     Port(PortFlag, bool),
-    /// It gets no IPv6 address by itself.
+    /// Disables automatic IPv6 address generation.
     NoOwnAddress,
 }
 
@@ -195,43 +187,28 @@ pub(super) fn header(index: u32, flags: u32, meant: u32) -> Vec<u8> {
 }
 
 impl Rtnetlink {
-    /// All links.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// Lists all links.
     pub fn links(&self) -> Result<Vec<Link>, Error> {
         self.0.list(&Message::new(GET, flag::DUMP, header(0, 0, 0)), Link::read)
     }
 
-    /// The link of this name.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// Looks up a link by name.
     pub fn link(&self, name: &str) -> Result<Option<Link>, Error> {
         self.0.get(&Message::new(GET, 0, header(0, 0, 0)).with(attribute::NAME, text(name)), Link::read)
     }
 
-    /// The link with this index.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// Looks up a link by index.
     pub fn link_at(&self, index: u32) -> Result<Option<Link>, Error> {
         self.0.get(&Message::new(GET, 0, header(index, 0, 0)), Link::read)
     }
 
-    /// The index of the link of this name.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Looks up a link's index by name. Fails if it does not exist.
     pub fn index_of(&self, name: &str) -> Result<u32, Error> {
         let found = self.link(name)?.map(|link| link.index);
-        found.ok_or_else(|| Error::new(nix::errno::Errno::ENODEV, format!("there is no link {name}")))
+        found.ok_or_else(|| Error::new(nix::errno::Errno::ENODEV, format!("link {name} not found")))
     }
 
-    /// Changes a link. A flag of a port needs a bridge that the link is on already.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Changes a link. Port flags require that it is already attached to a bridge.
     pub fn change_link(&self, index: u32, changes: &[LinkChange]) -> Result<(), Error> {
         let (mut flags, mut meant) = (0, 0);
         for change in changes {
@@ -268,18 +245,12 @@ impl Rtnetlink {
         self.0.request(&request)
     }
 
-    /// Sets the link of this name up.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Brings up the named link.
     pub fn set_up(&self, name: &str) -> Result<(), Error> {
         self.change_link(self.index_of(name)?, &[LinkChange::Up])
     }
 
-    /// Removes a link, if it exists. Returns whether it did.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Removes a link. Returns whether it existed.
     pub fn remove_link(&self, name: &str) -> Result<bool, Error> {
         was_there(self.0.request(&Message::new(DELETE, 0, header(0, 0, 0)).with(attribute::NAME, text(name))))
     }

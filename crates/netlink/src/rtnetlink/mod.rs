@@ -18,7 +18,6 @@ pub use routes::{Route, RouteKind};
 use crate::error::Error;
 use crate::socket::Socket;
 
-/// A link-layer address.
 pub type MacAddress = [u8; 6];
 
 /// A socket for the links, addresses, routes and neighbours of a network namespace.
@@ -26,18 +25,12 @@ pub type MacAddress = [u8; 6];
 pub struct Rtnetlink(Socket);
 
 impl Rtnetlink {
-    /// For the network namespace of the calling thread.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Opens a socket in the calling thread's network namespace.
     pub fn open() -> Result<Self, Error> {
         Socket::open(SockProtocol::NetlinkRoute, None).map(Self)
     }
 
-    /// For another network namespace.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Opens a socket in another network namespace.
     pub fn open_in(netns: impl AsFd) -> Result<Self, Error> {
         let netns: BorrowedFd<'_> = netns.as_fd();
         Socket::open(SockProtocol::NetlinkRoute, Some(netns)).map(Self)

@@ -1,4 +1,4 @@
-//! Neighbours: link-layer addresses of IP addresses, and the destinations of link-layer addresses behind bridges and tunnels.
+//! Neighbour entries (IP address to MAC address) and FDB entries of bridges and VXLAN devices.
 
 use std::net::IpAddr;
 
@@ -15,41 +15,38 @@ const HEADER: usize = 12;
 /// Attributes (`NDA_*` of linux/neighbour.h).
 const ADDRESS: u16 = 1;
 const MAC: u16 = 2;
-/// The family of forwarding entries.
+/// The address family of FDB entries.
 const BRIDGE: u8 = 7;
-/// States: an entry that does not age, and one of a port that was not learned.
+/// States: an entry that never expires, and a static bridge port entry.
 const PERMANENT: u16 = 0x80;
 const STATIC: u16 = 0x40;
-/// Flags: the entry is the device's own, or that of the bridge that it is on.
+/// Flags: the entry belongs to the device itself, or to its bridge.
 const OWN: u8 = 0x02;
 const OF_BRIDGE: u8 = 0x04;
 
-/// An entry of a link.
+/// A neighbour or FDB entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Neighbour {
-    /// This address has this link-layer address.
+    /// Maps an IP address to a MAC address.
     Known {
         /// The index of the link.
         link: u32,
-        /// The address.
         address: IpAddr,
-        /// Its link-layer address; not needed to remove the entry.
+        /// Not needed for removal.
         mac: Option<MacAddress>,
     },
-    /// A tunnel reaches this link-layer address by this host.
+    /// A VXLAN FDB entry, which maps a MAC address to a host.
     Forwarded {
-        /// The index of the tunnel.
+        /// The index of the VXLAN device.
         link: u32,
-        /// The link-layer address.
         mac: MacAddress,
-        /// The host; not needed to remove the entry.
+        /// Not needed for removal.
         host: Option<IpAddr>,
     },
-    /// A bridge reaches this link-layer address by this port.
+    /// A bridge FDB entry, which maps a MAC address to a port.
     Port {
         /// The index of the port.
         link: u32,
-        /// The link-layer address.
         mac: MacAddress,
     },
 }
@@ -68,7 +65,7 @@ impl Neighbour {
         Message::new(kind, flags, header).with_some(ADDRESS, address.map(octets)).with_some(MAC, mac)
     }
 
-    /// `None`: it was learned, or is of another kind.
+    /// Returns `None` for learned entries and other types.
     fn read(body: &[u8]) -> Option<Self> {
         let [family, ..]: [u8; 4] = at(body, 0)?;
         let link = u32::from_ne_bytes(at(body, 4)?);
@@ -89,10 +86,7 @@ impl Neighbour {
 }
 
 impl Rtnetlink {
-    /// All entries that somebody made: first those of forwarding, then those of neighbours.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// All static entries: FDB entries first, then neighbours.
     pub fn neighbours(&self) -> Result<Vec<Neighbour>, Error> {
         let mut header = [0; HEADER];
         header[0] = BRIDGE;
@@ -101,27 +95,18 @@ impl Rtnetlink {
         Ok(found)
     }
 
-    /// Adds entries that are new, with the outcome of each. Some hundred are one system call.
-    ///
-    /// # Errors
-    /// When the kernel does not answer.
+    /// Adds new entries and returns the result of each. A few hundred take one system call.
     pub fn add_neighbours(&self, entries: &[Neighbour]) -> Result<Vec<Result<(), Error>>, Error> {
         let flags = flag::CREATE | flag::EXCLUSIVE;
         self.0.request_all(&entries.iter().map(|entry| entry.message(NEW, flags)).collect::<Vec<_>>())
     }
 
-    /// Adds an entry, or puts it in the place of another one for the same address.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Adds an entry, replacing any existing one for the same address.
     pub fn replace_neighbour(&self, entry: &Neighbour) -> Result<(), Error> {
         self.0.request(&entry.message(NEW, flag::CREATE | flag::REPLACE))
     }
 
-    /// Removes an entry, if it exists. Returns whether it did.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Removes an entry. Returns whether it existed.
     pub fn remove_neighbour(&self, entry: &Neighbour) -> Result<bool, Error> {
         was_there(self.0.request(&entry.message(DELETE, 0)))
     }

@@ -16,7 +16,7 @@ const FIRST: u16 = 1;
 /// `IFLA_IPVLAN_FLAGS`.
 const IPVLAN_FLAGS: u16 = 2;
 
-/// A link to be made.
+/// The specification of a link to create.
 #[derive(Debug, Clone)]
 pub struct NewLink<'a> {
     name: &'a str,
@@ -26,119 +26,112 @@ pub struct NewLink<'a> {
     netns: Option<BorrowedFd<'a>>,
 }
 
-/// What a link is made as.
+/// The type of a new link.
 #[derive(Debug, Clone)]
 pub enum LinkKind<'a> {
-    /// A switch.
     Bridge,
-    /// A pair of links. The address of [`NewLink`] is that of the first, the MTU that of both.
+    /// A veth pair. The address in [`NewLink`] applies to the first end, the MTU to both.
     Veth {
-        /// The name of the other one.
+        /// The peer's name.
         peer: &'a str,
-        /// The network namespace of the other one.
+        /// The peer's network namespace.
         netns: Option<BorrowedFd<'a>>,
-        /// The link-layer address of the other one.
+        /// The peer's MAC address.
         address: Option<MacAddress>,
     },
-    /// A tunnel for frames. It learns nothing from packets and answers for its neighbours.
+    /// A VXLAN device without learning that proxies ARP and NDP for its neighbours.
     Vxlan {
-        /// The network identifier.
+        /// The VNI.
         id: u32,
         /// The source address.
         local: IpAddr,
         /// The UDP port.
         port: u16,
     },
-    /// A further link-layer address on another link.
+    /// A sub-interface with its own MAC address.
     Macvlan {
-        /// The index of the other link.
+        /// The parent's index.
         parent: u32,
-        /// What reaches its siblings.
         mode: MacvlanMode,
     },
-    /// Further addresses on another link.
+    /// A sub-interface that shares its parent's MAC address.
     Ipvlan {
-        /// The index of the other link.
+        /// The parent's index.
         parent: u32,
-        /// The layer on which packets are sorted.
         mode: IpvlanMode,
-        /// What reaches its siblings.
         reach: IpvlanReach,
     },
-    /// Packets of another link with this tag.
+    /// An 802.1Q VLAN on another link.
     Vlan {
-        /// The index of the other link.
+        /// The parent's index.
         parent: u32,
-        /// The tag.
+        /// The VLAN id.
         id: u16,
     },
-    /// A link that leads nowhere.
     Dummy,
-    /// An interface of the kernel's WireGuard.
+    /// An in-kernel WireGuard interface.
     Wireguard,
 }
 
-/// What links of macvlan do with packets for their siblings.
+/// How macvlan links handle traffic to their siblings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum MacvlanMode {
-    /// They are dropped.
+    /// Dropped.
     Private,
-    /// They go out, and the switch there can send them back.
+    /// Sent out through the parent; the external switch may send it back.
     Vepa,
-    /// They are delivered.
+    /// Delivered directly.
     Bridge,
     /// There are no siblings.
     Passthru,
 }
 
-/// The layer on which links of ipvlan sort packets.
+/// The layer at which ipvlan demultiplexes packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IpvlanMode {
-    /// The second.
     L2,
-    /// The third.
     L3,
-    /// The third, with the host's firewall.
+    /// L3, through the host's firewall.
     L3s,
 }
 
-/// What links of ipvlan do with packets for their siblings.
+/// How ipvlan links handle traffic to their siblings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum IpvlanReach {
-    /// They are delivered.
+    /// Delivered directly.
     Bridge,
-    /// They are dropped.
+    /// Dropped.
     Private,
-    /// They go out.
+    /// Sent out through the parent.
     Vepa,
 }
 
 impl<'a> NewLink<'a> {
-    /// One without settings.
+    /// A link with default settings.
     #[must_use]
     pub const fn new(name: &'a str, kind: LinkKind<'a>) -> Self {
         Self { name, kind, mtu: None, address: None, netns: None }
     }
 
-    /// A pair of links, one of which is in another network namespace.
+    /// A veth pair with the peer in another network namespace.
     #[must_use]
     pub fn veth(name: &'a str, peer: &'a str, netns: &'a impl AsFd) -> Self {
         Self::new(name, LinkKind::Veth { peer, netns: Some(netns.as_fd()), address: None })
     }
 
-    /// With an MTU, in bytes.
+    /// Sets the MTU, in bytes.
     #[must_use]
     pub fn mtu(self, mtu: impl Into<Option<u32>>) -> Self {
         Self { mtu: mtu.into(), ..self }
     }
 
-    /// With a link-layer address.
+    /// Sets the MAC address.
     #[must_use]
     pub fn address(self, address: impl Into<Option<MacAddress>>) -> Self {
         Self { address: address.into(), ..self }
     }
 
-    /// In another network namespace.
+    /// Creates the link in another network namespace.
     #[must_use]
     pub fn netns(self, netns: &'a impl AsFd) -> Self {
         Self { netns: Some(netns.as_fd()), ..self }
@@ -217,10 +210,7 @@ fn common(
 }
 
 impl Rtnetlink {
-    /// Makes a link.
-    ///
-    /// # Errors
-    /// What the kernel refused, also when there is one of this name.
+    /// Creates a link. Fails if the name is taken.
     pub fn make_link(&self, link: &NewLink<'_>) -> Result<(), Error> {
         self.0.request(&link.message())
     }

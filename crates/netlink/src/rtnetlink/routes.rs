@@ -22,43 +22,36 @@ const METRIC: u16 = 6;
 const SOURCE: u16 = 7;
 const SEVERAL: u16 = 9;
 const TABLE: u16 = 15;
-/// The main table, which programs write.
+/// The main routing table.
 const MAIN: u32 = 254;
-/// An administrator's route (`RTPROT_STATIC`).
+/// A static route (`RTPROT_STATIC`).
 const STATIC: u8 = 4;
-/// Destinations on the link itself, and any scope in a request to remove.
+/// Scopes: on-link, and the wildcard for delete requests.
 const ON_LINK: u8 = 253;
 const ANY_SCOPE: u8 = 255;
-/// An exception that the kernel has learned (`RTM_F_CLONED`).
+/// A cached route exception (`RTM_F_CLONED`).
 const LEARNED: u32 = 0x200;
 
-/// A route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Route {
-    /// The destinations.
     pub to: IpNet,
-    /// The next router.
     pub gateway: Option<IpAddr>,
-    /// The index of the link; of several the first.
+    /// The output link's index; the first one for a multipath route.
     pub link: Option<u32>,
-    /// The source address of packets that have none yet.
+    /// The preferred source address.
     pub source: Option<IpAddr>,
-    /// The lowest is taken.
+    /// The lowest metric wins.
     pub metric: Option<u32>,
-    /// What becomes of packets.
     pub kind: RouteKind,
-    /// Whether it is of the main table, as all that are made here.
+    /// Whether it is in the main table, as all routes created here are.
     pub is_main: bool,
 }
 
-/// What becomes of packets for a route.
+/// The route type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RouteKind {
-    /// They are sent on.
     Unicast,
-    /// They are refused.
     Unreachable,
-    /// Another.
     Other(u8),
 }
 
@@ -73,56 +66,54 @@ impl RouteKind {
 }
 
 impl Route {
-    /// One without a way yet.
+    /// A route without a gateway or link.
     #[must_use]
     pub fn to(net: impl Into<IpNet>) -> Self {
         let to = net.into();
         Self { to, gateway: None, link: None, source: None, metric: None, kind: RouteKind::Unicast, is_main: true }
     }
 
-    /// The default route of IPv4.
+    /// The IPv4 default route.
     #[must_use]
     pub fn default4() -> Self {
         Self::to(Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 0))
     }
 
-    /// The default route of IPv6.
+    /// The IPv6 default route.
     #[must_use]
     pub fn default6() -> Self {
         Self::to(Ipv6Net::new_assert(Ipv6Addr::UNSPECIFIED, 0))
     }
 
-    /// By a router.
+    /// Sets the gateway.
     #[must_use]
     pub fn by(self, gateway: impl Into<IpAddr>) -> Self {
         Self { gateway: Some(gateway.into()), ..self }
     }
 
-    /// Through the link with this index.
+    /// Sets the output link by index.
     #[must_use]
     pub fn through(self, link: u32) -> Self {
         Self { link: Some(link), ..self }
     }
 
-    /// With a source address for packets that have none yet.
+    /// Sets the preferred source address.
     #[must_use]
     pub fn from(self, source: impl Into<IpAddr>) -> Self {
         Self { source: Some(source.into()), ..self }
     }
 
-    /// With a metric.
     #[must_use]
     pub fn metric(self, metric: u32) -> Self {
         Self { metric: Some(metric), ..self }
     }
 
-    /// Refuses packets.
+    /// Makes it an unreachable route.
     #[must_use]
     pub fn unreachable(self) -> Self {
         Self { kind: RouteKind::Unreachable, ..self }
     }
 
-    /// Whether it is a default route.
     #[must_use]
     pub fn is_default(&self) -> bool {
         self.to.prefix_len() == 0
@@ -145,7 +136,7 @@ impl Route {
         self.message(NEW, flag::CREATE | flags, STATIC, if is_on_link { ON_LINK } else { 0 })
     }
 
-    /// `None`: it is an exception.
+    /// Returns `None` for a cached route exception.
     fn read(body: &[u8]) -> Option<Self> {
         let [family, length, _, _, table, _, _, kind]: [u8; 8] = at(body, 0)?;
         let flags = u32::from_ne_bytes(at(body, 8)?);
@@ -177,28 +168,19 @@ impl Route {
 }
 
 impl Rtnetlink {
-    /// All routes of all tables.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
+    /// The routes of all tables.
     pub fn routes(&self) -> Result<Vec<Route>, Error> {
         self.0.list(&Message::new(GET, flag::DUMP, [0; HEADER]), Route::read)
     }
 
     /// The routes of the main table.
-    ///
-    /// # Errors
-    /// When the kernel does not list them.
     pub fn main_routes(&self) -> Result<Vec<Route>, Error> {
         let mut routes = self.routes()?;
         routes.retain(|route| route.is_main);
         Ok(routes)
     }
 
-    /// The route that packets to an address take, whichever table it is of; `None`: there is none.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// Looks up the route to an address, in any table.
     pub fn route_to(&self, address: IpAddr) -> Result<Option<Route>, Error> {
         let mut header = [0; HEADER];
         header[0] = family(address);
@@ -219,26 +201,17 @@ impl Rtnetlink {
         }
     }
 
-    /// Adds a route.
-    ///
-    /// # Errors
-    /// What the kernel refused, also when there is one.
+    /// Adds a route. Fails if it exists.
     pub fn add_route(&self, route: &Route) -> Result<(), Error> {
         self.0.request(&route.addition(flag::EXCLUSIVE))
     }
 
-    /// Adds a route, or puts it in the place of one for the same destinations with the same metric.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Adds a route, replacing one with the same destination and metric.
     pub fn replace_route(&self, route: &Route) -> Result<(), Error> {
         self.0.request(&route.addition(flag::REPLACE))
     }
 
-    /// Removes a route, if there is one for the same destinations that has what this one has. Returns whether there was.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Removes a route that matches this one's destination and set fields. Returns whether there was one.
     pub fn remove_route(&self, route: &Route) -> Result<bool, Error> {
         was_there(self.0.request(&route.message(DELETE, 0, 0, ANY_SCOPE)))
     }

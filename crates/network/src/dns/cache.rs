@@ -1,4 +1,4 @@
-//! Pure. Cached answers of upstream servers, for their TTL. Time is an argument.
+//! Pure. Caches upstream responses for their TTL. The caller passes the current time.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -9,17 +9,17 @@ use hickory_proto::rr::{DNSClass, Name, RData, RecordType};
 
 use super::message::{Asked, Reply};
 
-/// An answer is kept no longer than this, whatever its records say.
+/// Upper bound on the cache lifetime, regardless of the TTL.
 const LONGEST: Duration = Duration::from_secs(300);
-/// That there is no such name or record is kept no longer than this.
+/// Upper bound on the cache lifetime of negative responses.
 const LONGEST_NEGATIVE: Duration = Duration::from_secs(30);
-/// Answers with more records are not kept.
+/// Responses with more records are not cached.
 const MOST_RECORDS: usize = 128;
 
-/// What was asked of whom. Names are compared without regard to case.
+/// A query and its upstream scope. Names are compared case-insensitively.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub(crate) struct Key {
-    /// The servers and the place from where they are asked.
+    /// Identifies the upstream servers and the namespace they are queried from.
     pub scope: u64,
     name: Name,
     record_type: RecordType,
@@ -48,12 +48,12 @@ struct Kept {
     until: Instant,
 }
 
-/// The replies that are kept; the oldest goes when there are too many.
+/// A bounded response cache that evicts the oldest entry.
 #[derive(Debug)]
 pub(crate) struct Cache {
     capacity: usize,
     kept: HashMap<Key, Kept>,
-    /// Keys in the order in which they came. A key that was replaced is in it once.
+    /// Keys in insertion order. A replaced key appears only once.
     order: VecDeque<Key>,
 }
 
@@ -62,7 +62,7 @@ impl Cache {
         Self { capacity, kept: HashMap::new(), order: VecDeque::new() }
     }
 
-    /// A reply that still holds, with what is left of its records' time.
+    /// Returns an unexpired response, with its TTLs reduced by its age.
     pub fn get(&self, key: &Key, now: Instant) -> Option<Reply> {
         let kept = self.kept.get(key).filter(|kept| now < kept.until)?;
         let age = u32::try_from(now.saturating_duration_since(kept.since).as_secs()).unwrap_or(u32::MAX);
@@ -73,7 +73,7 @@ impl Cache {
         Some(reply)
     }
 
-    /// Keeps a reply, if it says that it may be kept.
+    /// Stores a response if it is cacheable.
     pub fn put(&mut self, key: Key, reply: &Arc<Reply>, now: Instant) {
         let Some(lifetime) = lifetime(reply) else { return };
         let kept = Kept { reply: Arc::clone(reply), since: now, until: now + lifetime };
@@ -86,14 +86,13 @@ impl Cache {
         }
     }
 
-    /// How many are kept.
     #[cfg(test)]
     pub fn len(&self) -> usize {
         self.kept.len()
     }
 }
 
-/// How long a reply may be kept (RFC 2308 for those that say that there is nothing).
+/// How long a response may be cached (RFC 2308 for negative responses).
 fn lifetime(reply: &Reply) -> Option<Duration> {
     if reply.answers.len() + reply.authorities.len() + reply.additionals.len() > MOST_RECORDS {
         return None;

@@ -41,7 +41,7 @@ fn seconds(count: u64) -> Duration {
 }
 
 #[test]
-fn an_answer_holds_as_long_as_its_shortest_record_and_grows_older() {
+fn response_expires_with_its_lowest_ttl_and_ages() {
     let (mut cache, start) = (Cache::new(10), Instant::now());
     cache.put(key("a."), &positive(&[60, 20]), start);
     let kept = cache.get(&key("A."), start + seconds(19)).unwrap();
@@ -63,7 +63,7 @@ fn lifetimes_are_bounded() {
 }
 
 #[test]
-fn questions_that_differ_have_answers_of_their_own() {
+fn different_queries_are_cached_separately() {
     let (mut cache, start) = (Cache::new(10), Instant::now());
     cache.put(key("a."), &positive(&[60]), start);
     let mut other = asked("a.");
@@ -73,9 +73,9 @@ fn questions_that_differ_have_answers_of_their_own() {
 }
 
 proptest! {
-    /// It never grows beyond its capacity, and uses all of it.
+    /// The cache fills to its capacity and never exceeds it.
     #[test]
-    fn the_oldest_goes(names in prop::collection::vec(0u8..30, 1..120), capacity in 1usize..12) {
+    fn oldest_entry_is_evicted(names in prop::collection::vec(0u8..30, 1..120), capacity in 1usize..12) {
         let (mut cache, start) = (Cache::new(capacity), Instant::now());
         for name in &names {
             cache.put(key(&format!("{name}.")), &positive(&[60]), start);

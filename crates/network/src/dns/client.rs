@@ -5,30 +5,30 @@ use std::net::IpAddr;
 
 use super::directory::Layer;
 
-/// A container as the name server sees it.
+/// A container as a DNS client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Client {
-    /// Names of the networks that it is on, in its order: where several know a name, the first one answers.
+    /// The container's networks, in order. If a name exists on several, the first wins.
     pub networks: Vec<String>,
-    /// Whose network each of these is, where another may have the same name: only what that layer says is heard. Of those that
-    /// are not in here both are.
+    /// The layer that owns each network, to distinguish networks with the same name. Only that layer is consulted; for
+    /// networks not listed here, both are.
     pub layers: BTreeMap<String, Layer>,
-    /// The stack that it belongs to: a name of this stack's is meant before the same name of another's.
+    /// The container's stack. Its names take precedence over identical names in other stacks.
     pub stack: Option<String>,
-    /// What it alone calls others, in lower case: its name for one, and the name that the networks have.
+    /// Link aliases private to this container, in lower case: maps the alias to the name on the network.
     pub links: BTreeMap<String, String>,
-    /// Who is asked for names that the networks do not have.
+    /// Resolves names that the networks do not have.
     pub upstream: Upstream,
 }
 
-/// Who is asked for names that the networks do not have.
+/// The servers that resolve names that the networks do not have.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Upstream {
-    /// The host's own servers, asked from the host's network namespace: a server on its loopback is reached.
+    /// The host's nameservers, queried from the host's network namespace so that loopback servers work.
     #[default]
     Host,
-    /// These, in this order, asked from the container's network namespace, as its `--dns` means them.
+    /// The `--dns` servers, queried in order from the container's network namespace.
     Servers(Vec<IpAddr>),
-    /// Nobody: all of its networks are internal, so that such names do not exist.
+    /// No upstream: all of the container's networks are internal, so external names do not resolve.
     Nobody,
 }

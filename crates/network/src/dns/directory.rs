@@ -8,16 +8,16 @@ use tokio::sync::watch;
 use super::client::Client;
 use super::zone::{NetworkNames, Published, Zone};
 
-/// Whose knowledge it is. Both are looked up, and what they say of a name is taken together.
+/// The source of published names. Lookups merge the results of both layers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Layer {
-    /// The networks and containers that this host's engine made.
+    /// Networks and containers created by this host's engine.
     Host,
-    /// The cluster's decided state.
+    /// The cluster's committed state.
     Cluster,
 }
 
-/// The names that are published on this host. What was published stays until it is replaced, whoever published it.
+/// The DNS names published on this host. Entries stay until they are replaced, regardless of the publisher.
 #[derive(Debug)]
 pub struct Directory {
     published: RwLock<Arc<Published>>,
@@ -31,13 +31,12 @@ impl Default for Directory {
 }
 
 impl Directory {
-    /// An empty one.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Replaces everything in a layer. What is the same as before costs nothing.
+    /// Replaces all names in a layer. Unchanged networks are not rebuilt.
     pub fn replace(&self, layer: Layer, networks: Vec<NetworkNames>) {
         self.change(layer, |before| {
             networks
@@ -60,7 +59,7 @@ impl Directory {
         });
     }
 
-    /// Forgets one network's names in a layer.
+    /// Removes one network's names from a layer.
     pub fn withdraw(&self, layer: Layer, network: &str) {
         self.change(layer, |before| {
             let mut after = before.clone();
@@ -69,7 +68,7 @@ impl Directory {
         });
     }
 
-    /// What is published in a layer about a network.
+    /// The published names of a network in a layer.
     #[must_use]
     pub fn names(&self, layer: Layer, network: &str) -> Option<NetworkNames> {
         self.snapshot().layers[layer as usize].get(network).map(|zone| zone.source().clone())
@@ -85,21 +84,21 @@ impl Directory {
         self.changed.send_replace(());
     }
 
-    /// Waits until something is published about each of this container's networks.
+    /// Waits until names are published for each of this container's networks.
     pub(crate) async fn wait_until_known(&self, client: &Client) {
         let mut changed = self.changed.subscribe();
         let is_known = |network: &String| self.snapshot().zones(client, network).next().is_some();
         while !client.networks.iter().all(is_known) {
-            // The sender is ours.
+            // `self` owns the sender.
             if changed.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// What is published now.
+    /// The currently published names.
     pub(crate) fn snapshot(&self) -> Arc<Published> {
-        // A snapshot is replaced in one assignment, so a panic elsewhere leaves a whole one.
+        // The snapshot is replaced in a single assignment, so a panic cannot leave it inconsistent.
         Arc::clone(&self.published.read().unwrap_or_else(PoisonError::into_inner))
     }
 }

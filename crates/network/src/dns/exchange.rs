@@ -12,30 +12,30 @@ use tokio::net::{TcpSocket, UdpSocket};
 use super::message::{Asked, Heard, Reply, hear, question};
 use crate::in_namespace;
 
-/// Why a server gave no answer.
+/// An upstream query failed.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ExchangeError {
-    #[error("the question cannot be written")]
+    #[error("could not encode the query")]
     Question(#[source] hickory_proto::ProtoError),
-    #[error("the server cannot be reached")]
+    #[error("the server is unreachable")]
     Network(#[from] io::Error),
-    #[error("no answer within {} ms", patience.as_millis())]
+    #[error("no response within {} ms", patience.as_millis())]
     Timeout { patience: Duration },
-    #[error("the answer cannot be read")]
+    #[error("the response is malformed")]
     Malformed,
 }
 
-/// From where a server is asked.
+/// The network namespace that a query is sent from.
 #[derive(Debug, Clone)]
 pub(crate) enum AskedFrom {
     /// The network namespace of this process.
     Host,
-    /// A container's.
+    /// A container's network namespace.
     Namespace(Arc<File>),
 }
 
 impl AskedFrom {
-    /// Makes a socket there. In another namespace a thread of its own does it.
+    /// Creates a socket in the namespace. Entering another namespace needs a dedicated thread.
     async fn make<T: Send + 'static>(&self, make: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
         match self {
             Self::Host => make(),
@@ -47,7 +47,7 @@ impl AskedFrom {
     }
 }
 
-/// Asks a server. The time runs over everything, the repetition over TCP included.
+/// Queries a server. The timeout covers the whole exchange, including a retry over TCP.
 pub(crate) async fn ask(
     place: &AskedFrom,
     server: SocketAddr,
@@ -66,7 +66,7 @@ pub(crate) async fn ask(
     tokio::time::timeout(patience, exchange).await.unwrap_or(Err(ExchangeError::Timeout { patience }))
 }
 
-/// `None`: the answer is too large.
+/// Returns `None` if the response is truncated.
 async fn ask_udp(
     place: &AskedFrom,
     server: SocketAddr,
@@ -74,8 +74,8 @@ async fn ask_udp(
     id: u16,
     bytes: &[u8],
 ) -> Result<Option<Reply>, ExchangeError> {
-    // A socket for each question, on a port that the kernel chooses by chance and connected to the server: who wants to
-    // forge the answer has to guess the port beside the id.
+    // Each query gets its own connected socket on a random port, so a spoofed response must guess the port as well as
+    // the id.
     let any: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),

@@ -1,4 +1,4 @@
-//! Forwards queries to upstream servers, one after another until one answers. Identical queries are combined, and answers are
+//! Forwards queries to upstream servers, trying each in turn. Identical queries are coalesced, and responses are
 //! cached.
 
 use std::collections::HashMap;
@@ -17,49 +17,48 @@ use super::message::{Asked, Reply};
 use super::metrics::NameMetrics;
 use super::resolver_file::ResolverFile;
 
-/// Programs give a name server five seconds: all upstream servers together get less.
+/// Total timeout for all upstream servers. Must be below the five seconds that resolvers wait.
 const PATIENCE: Duration = Duration::from_millis(4500);
-/// One server gets no longer than this while there are others.
+/// Timeout per server while other servers remain.
 const PATIENCE_FOR_ONE: Duration = Duration::from_millis(1500);
-/// A server that did not answer is asked after the others for so long.
+/// How long an unresponsive server is tried last.
 const DEMOTION: Duration = Duration::from_secs(30);
-/// The host's resolver file is looked at again after this.
+/// How often to check the host's resolv.conf for changes.
 const FILE_INTERVAL: Duration = Duration::from_secs(1);
-/// Of DNS.
 const PORT: u16 = 53;
 
-/// Who is asked, and from where.
+/// Upstream servers and the namespace to query them from.
 #[derive(Debug, Clone)]
 pub(crate) struct Route {
     pub place: AskedFrom,
     pub servers: Arc<[SocketAddr]>,
-    /// Routes of the same scope share answers.
+    /// Routes with the same scope share cached responses.
     pub scope: u64,
 }
 
-/// A scope that no other route has.
+/// Allocates a unique scope.
 pub(crate) fn new_scope() -> u64 {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NEXT.fetch_add(1, Ordering::Relaxed)
 }
 
-/// The addresses of these servers' service.
+/// Adds the DNS port to each address.
 pub(crate) fn addresses(servers: &[IpAddr]) -> Arc<[SocketAddr]> {
     servers.iter().map(|&server| SocketAddr::new(server, PORT)).collect()
 }
 
-/// Asks upstream servers for everybody on this host.
+/// Forwards the queries of all containers on this host.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
     host_file: PathBuf,
     metrics: NameMetrics,
-    /// Over all containers.
+    /// Limits outstanding queries across all containers.
     permits: Semaphore,
     state: Mutex<State>,
     host: Mutex<HostServers>,
 }
 
-/// The reply to a question that is under way, once it is there.
+/// Yields the response to an in-flight query.
 type Pending = watch::Receiver<Option<Arc<Reply>>>;
 
 #[derive(Debug)]
@@ -69,7 +68,7 @@ struct State {
     demoted: HashMap<SocketAddr, Instant>,
 }
 
-/// The host's own servers, as its resolver file last said.
+/// The nameservers last read from the host's resolv.conf.
 #[derive(Debug)]
 struct HostServers {
     looked_at: Option<Instant>,
@@ -99,11 +98,11 @@ impl Forwarder {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Each change is a single insertion or removal, so a panic elsewhere leaves it whole.
+        // Each change is a single insertion or removal, so a panic cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The way to the host's servers. Its resolver file is read again when it has changed.
+    /// The route to the host's nameservers. Reloads resolv.conf if it changed.
     pub fn host_route(&self) -> Route {
         let mut host = self.host.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -127,12 +126,12 @@ impl Forwarder {
                     host.scope = new_scope();
                 }
             }
-            // What it said last is better than nothing while somebody replaces it.
-            Err(error) => tracing::debug!(file = %self.host_file.display(), %error, "the resolver file cannot be read"),
+            // Keep the previous servers: another process may be replacing the file.
+            Err(error) => tracing::debug!(file = %self.host_file.display(), %error, "could not read resolv.conf"),
         }
     }
 
-    /// An answer that an upstream server gave before and that still holds.
+    /// Returns an unexpired cached response.
     pub fn remembered(&self, route: &Route, asked: &Asked) -> Option<Reply> {
         let reply = self.lock().cache.get(&Key::new(route.scope, asked), Instant::now());
         if reply.is_some() {
@@ -141,18 +140,18 @@ impl Forwarder {
         reply
     }
 
-    /// The answer of an upstream server; a server failure where none has one.
+    /// Returns the upstream response, or SERVFAIL if no server responds.
     pub async fn forward(self: &Arc<Self>, route: &Route, asked: &Asked) -> Arc<Reply> {
         let key = Key::new(route.scope, asked);
         let mut pending = self.join(key, route, asked);
         match pending.wait_for(Option::is_some).await {
             Ok(reply) => reply.as_ref().map_or_else(failed, Arc::clone),
-            // Whoever asked for us is gone without an answer.
+            // The query task ended without a response.
             Err(_) => failed(),
         }
     }
 
-    /// The question that is under way already, or a new one.
+    /// Joins an identical in-flight query, or starts a new one.
     fn join(self: &Arc<Self>, key: Key, route: &Route, asked: &Asked) -> Pending {
         let mut state = self.lock();
         if let Some(pending) = state.in_flight.get(&key) {
@@ -162,13 +161,13 @@ impl Forwarder {
         state.in_flight.insert(key.clone(), receiver.clone());
         drop(state);
         let (forwarder, route, asked) = (Arc::clone(self), route.clone(), asked.clone());
-        // On a task of its own: the question goes on when the client that was first to ask goes away.
+        // Use a separate task so that the query continues if the first client goes away.
         tokio::spawn(async move {
             let guard = Finished { forwarder: &forwarder, key };
             let reply = Arc::new(forwarder.ask_all(&route, &asked).await);
             forwarder.lock().cache.put(guard.key.clone(), &reply, Instant::now());
             drop(guard);
-            // Nobody may be waiting any more.
+            // All receivers may be gone.
             let _ = sender.send(Some(reply));
         });
         receiver
@@ -183,7 +182,7 @@ impl Forwarder {
         let started = Instant::now();
         let servers = self.in_order(&route.servers, started);
         let mut worst: Option<Reply> = None;
-        // A single server is asked twice: a datagram may be lost on the way.
+        // Try a single server twice, since UDP packets can be lost.
         let rounds = if servers.len() == 1 { 2 } else { 1 };
         for server in std::iter::repeat_n(&servers, rounds).flatten() {
             let left = PATIENCE.saturating_sub(started.elapsed());
@@ -194,7 +193,7 @@ impl Forwarder {
                 Ok(reply) if is_final(reply.code) => return reply,
                 Ok(reply) => worst = Some(reply),
                 Err(error) => {
-                    tracing::debug!(%server, error = %error, "an upstream name server did not answer");
+                    tracing::debug!(%server, error = %error, "upstream DNS server did not respond");
                     self.lock().demoted.insert(*server, Instant::now() + DEMOTION);
                 }
             }
@@ -212,13 +211,13 @@ impl Forwarder {
     ) -> Result<Reply, exchange::ExchangeError> {
         let reply = exchange::ask(&route.place, server, asked, true, patience).await?;
         if reply.code == ResponseCode::FormErr {
-            // A server from before EDNS.
+            // The server does not support EDNS.
             return exchange::ask(&route.place, server, asked, false, patience).await;
         }
         Ok(reply)
     }
 
-    /// Those first that answered last time.
+    /// Orders the servers so that recently unresponsive ones come last.
     fn in_order(&self, servers: &[SocketAddr], now: Instant) -> Vec<SocketAddr> {
         let mut state = self.lock();
         state.demoted.retain(|_, until| now < *until);
@@ -229,7 +228,7 @@ impl Forwarder {
     }
 }
 
-/// Whether no other server would know better.
+/// Whether the response is definitive, so that no other server needs to be tried.
 fn is_final(code: ResponseCode) -> bool {
     matches!(code, ResponseCode::NoError | ResponseCode::NXDomain)
 }
@@ -238,7 +237,7 @@ fn failed() -> Arc<Reply> {
     Arc::new(Reply::empty(ResponseCode::ServFail))
 }
 
-/// Takes a question off the list, however its task ends.
+/// Removes a query from the in-flight map, however its task ends.
 struct Finished<'a> {
     forwarder: &'a Forwarder,
     key: Key,

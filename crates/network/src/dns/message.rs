@@ -1,4 +1,4 @@
-//! Pure. Parses queries and writes answers (RFC 1035, 6891).
+//! Pure. Parses DNS queries and encodes responses (RFC 1035, 6891).
 
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::{A, AAAA, PTR, SRV};
@@ -7,70 +7,68 @@ use hickory_proto::serialize::binary::{BinEncodable, BinEncoder};
 
 use super::zone::{Data, Kind};
 
-/// A message's header (RFC 1035, section 4.1.1).
+/// Header size (RFC 1035, section 4.1.1).
 const HEADER: usize = 12;
-/// What UDP carries where nothing else was said.
+/// Maximum UDP message size without EDNS.
 const PLAIN_UDP: usize = 512;
-/// More than this is never sent in one datagram, whatever the client says that it takes.
+/// Maximum UDP response size, regardless of what the client advertises.
 const LARGEST_UDP: usize = 4096;
-/// What TCP carries.
+/// Maximum message size over TCP.
 const LARGEST_TCP: usize = 65535;
-/// What upstream servers may send in one datagram: more is in danger of being broken up on the way (DNS Flag Day 2020).
+/// The UDP size advertised to upstream servers. Larger messages risk fragmentation (DNS Flag Day 2020).
 pub(crate) const UPSTREAM_UDP: u16 = 1232;
-/// An OPT record without options.
+/// Size of an OPT record without options.
 const OPT: usize = 11;
 
-/// How a question came.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
     Udp,
     Tcp,
 }
 
-/// What a packet turned out to be.
+/// The result of parsing a client's packet.
 #[derive(Debug)]
 pub(crate) enum Received {
-    /// A question.
     Query(Box<Asked>),
-    /// Something else, which these bytes answer.
+    /// Not a valid query. Contains the error response.
     Rejected(Vec<u8>),
-    /// Nothing that may be answered: an answer to an answer would go on for ever.
+    /// Must not be answered: responding to a response could loop forever.
     Silence,
 }
 
-/// A question.
+/// A parsed query.
 #[derive(Debug, Clone)]
 pub(crate) struct Asked {
-    /// The client's.
+    /// The client's message id.
     pub id: u16,
-    /// As the client wrote it.
+    /// In the client's original case.
     pub name: Name,
-    /// In lower case, without a final dot; `None`: it has characters that no name here has.
+    /// In lower case, without the trailing dot. `None` if it has characters that no local name can have.
     pub key: Option<String>,
     pub record_type: RecordType,
     pub class: DNSClass,
     pub recursion_desired: bool,
     pub checking_disabled: bool,
-    /// What the client said by EDNS.
+    /// The client's EDNS parameters.
     pub extended: Option<Extended>,
 }
 
-/// What a client says of itself by EDNS.
+/// A client's EDNS parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extended {
-    /// The longest datagram that it takes, in bytes.
+    /// The maximum UDP payload size it accepts, in bytes.
     pub largest: u16,
-    /// It wants signatures.
+    /// The client requests DNSSEC signatures.
     pub dnssec: bool,
 }
 
-/// What is answered.
+/// The content of a response.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Reply {
     pub code: ResponseCode,
-    /// It is of our own names.
+    /// The name is local.
     pub authoritative: bool,
-    /// The upstream server says that it checked signatures.
+    /// The upstream server validated DNSSEC signatures.
     pub authentic: bool,
     pub answers: Vec<Record>,
     pub authorities: Vec<Record>,
@@ -89,7 +87,7 @@ impl Reply {
         }
     }
 
-    /// Found among our own names.
+    /// A response with local records.
     pub fn found(asked: &Asked, data: Vec<Data>, time_to_live: u32) -> Self {
         let mut reply = Self { authoritative: true, ..Self::empty(ResponseCode::NoError) };
         let mut tell = |record: Data| {
@@ -105,13 +103,13 @@ impl Reply {
             };
             Some(Record::from_rdata(asked.name.clone(), time_to_live, data))
         };
-        // A name of ours that DNS cannot carry, with a label of more than 63 bytes, is one that nobody can ask for.
+        // Skip local names that DNS cannot encode (a label over 63 bytes): no client can query them.
         let answers: Vec<Record> = data.into_iter().filter_map(&mut tell).collect();
         reply.answers = answers;
         reply
     }
 
-    /// A name of ours that does not exist.
+    /// NXDOMAIN for a local name.
     pub fn absent() -> Self {
         Self { authoritative: true, ..Self::empty(ResponseCode::NXDomain) }
     }
@@ -129,7 +127,7 @@ fn name(text: &str) -> Option<Name> {
 }
 
 impl Asked {
-    /// The type, as far as our own names tell them apart.
+    /// The query type, as far as local lookups distinguish types.
     pub fn kind(&self) -> Kind {
         match self.record_type {
             RecordType::A => Kind::Address4,
@@ -151,9 +149,9 @@ impl Asked {
     }
 }
 
-/// Reads a packet from a client.
+/// Parses a packet from a client.
 pub(crate) fn read(bytes: &[u8]) -> Received {
-    // The header is looked at first: what claims thousands of questions gets no memory for them.
+    // Check the header first, to avoid allocating for a packet that claims thousands of questions.
     let Some(header) = bytes.first_chunk::<HEADER>() else { return Received::Silence };
     if header[2] & 0x80 != 0 {
         return Received::Silence;
@@ -207,7 +205,7 @@ fn key(name: &Name) -> Option<String> {
     Some(key)
 }
 
-/// A header and nothing else.
+/// A header-only response.
 fn bare(id: u16, op_code: u8, recursion_desired: bool, code: ResponseCode) -> Vec<u8> {
     let mut bytes = vec![0; HEADER];
     bytes[..2].copy_from_slice(&id.to_be_bytes());
@@ -216,15 +214,15 @@ fn bare(id: u16, op_code: u8, recursion_desired: bool, code: ResponseCode) -> Ve
     bytes
 }
 
-/// An answer, ready to be sent.
+/// An encoded response.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Written {
     pub bytes: Vec<u8>,
-    /// Records are missing: the client has to ask again over TCP.
+    /// Records were dropped, so the client must retry over TCP.
     pub truncated: bool,
 }
 
-/// The bytes of a reply, cut to what the client takes.
+/// Encodes a response, truncated to the client's size limit.
 pub(crate) fn write(asked: &Asked, reply: &Reply, transport: Transport) -> Written {
     let limit = asked.largest_answer(transport);
     let room = if asked.extended.is_some() { limit - OPT } else { limit };
@@ -234,7 +232,7 @@ pub(crate) fn write(asked: &Asked, reply: &Reply, transport: Transport) -> Writt
     query.set_query_class(asked.class);
     message.queries.push(query);
     let Some((bytes, mut truncated)) = encode(&message, reply) else {
-        // A reply that cannot be written is one that an upstream server should not have sent.
+        // Only an invalid upstream response can fail to encode.
         let bytes = bare(asked.id, 0, asked.recursion_desired, ResponseCode::ServFail);
         return Written { bytes, truncated: false };
     };
@@ -263,7 +261,7 @@ fn metadata(asked: &Asked, reply: &Reply) -> Metadata {
     metadata
 }
 
-/// The whole message, and whether not even TCP has room for all of its answers.
+/// Encodes the whole message. The flag is set if the answers do not even fit into a TCP message.
 fn encode(message: &Message, reply: &Reply) -> Option<(Vec<u8>, bool)> {
     let mut answers = reply.answers.len();
     loop {
@@ -279,7 +277,7 @@ fn encode(message: &Message, reply: &Reply) -> Option<(Vec<u8>, bool)> {
             &mut BinEncoder::new(&mut bytes),
         )
         .ok()?;
-        // The library leaves half a record behind where it has no room, so it is made to have some.
+        // The library leaves a partial record behind when it runs out of space, so make sure that the message fits.
         if !header.metadata.truncation {
             return Some((bytes, answers < reply.answers.len()));
         }
@@ -290,11 +288,11 @@ fn encode(message: &Message, reply: &Reply) -> Option<(Vec<u8>, bool)> {
     }
 }
 
-/// Takes whole records off the end of a message until it fits, and sets the header's counts. Names are compressed by pointing
-/// back only, so what stays can be read. Whether more is gone than what only came in addition.
+/// Drops whole records from the end until the message fits, and updates the header counts. Compression pointers only
+/// point backwards, so the rest stays valid. Returns whether records outside the additional section were dropped.
 fn cut(bytes: &mut Vec<u8>, room: usize) -> bool {
     let count = |at: usize| bytes.get(at..at + 2).map_or(0, |count| u16::from_be_bytes([count[0], count[1]]));
-    // Questions, answers, authorities, additionals: two bytes each, from the fifth byte of the header on.
+    // The question, answer, authority and additional counts: two bytes each, starting at offset 4.
     let present = [count(4), count(6), count(8), count(10)];
     let mut kept = [0u16; 4];
     let mut end = HEADER;
@@ -319,7 +317,7 @@ fn cut(bytes: &mut Vec<u8>, room: usize) -> bool {
     kept[..3] != present[..3]
 }
 
-/// Where the name that begins here ends (RFC 1035, section 4.1.4).
+/// Returns the offset after the name that starts at `at` (RFC 1035, section 4.1.4).
 fn after_name(bytes: &[u8], mut at: usize) -> Option<usize> {
     loop {
         match usize::from(*bytes.get(at)?) {
@@ -330,7 +328,7 @@ fn after_name(bytes: &[u8], mut at: usize) -> Option<usize> {
     }
 }
 
-/// Appends an OPT record (RFC 6891, section 6.1.2). The library has none for a message that is full already.
+/// Appends an OPT record (RFC 6891, section 6.1.2). The library omits it from a message that is already full.
 fn add_opt(bytes: &mut Vec<u8>, code: ResponseCode, dnssec: bool) {
     let [largest_high, largest_low] = u16::try_from(LARGEST_UDP).unwrap_or(u16::MAX).to_be_bytes();
     let flags = if dnssec { 0x80 } else { 0 };
@@ -341,10 +339,7 @@ fn add_opt(bytes: &mut Vec<u8>, code: ResponseCode, dnssec: bool) {
     }
 }
 
-/// The question for an upstream server.
-///
-/// # Errors
-/// When the library cannot write it.
+/// Encodes a query for an upstream server.
 pub(crate) fn question(asked: &Asked, id: u16, extended: bool) -> Result<Vec<u8>, hickory_proto::ProtoError> {
     let mut message = Message::new(id, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
@@ -363,20 +358,19 @@ pub(crate) fn question(asked: &Asked, id: u16, extended: bool) -> Result<Vec<u8>
     Ok(bytes)
 }
 
-/// What an upstream server sent.
+/// The result of parsing an upstream server's packet.
 #[derive(Debug)]
 pub(crate) enum Heard {
-    /// The answer.
     Reply(Box<Reply>),
-    /// The answer is too large for a datagram.
+    /// The response is too large for UDP.
     Truncated,
-    /// Something else: another's answer, or a forged one. The right one may still come.
+    /// An unrelated or spoofed packet. The real response may still arrive.
     Other,
-    /// The answer, but nobody can read it.
+    /// Matches the query but cannot be parsed.
     Malformed,
 }
 
-/// Reads a packet from an upstream server, which was asked `asked` under `id`.
+/// Parses an upstream server's response to the query `asked` with message id `id`.
 pub(crate) fn hear(bytes: &[u8], asked: &Asked, id: u16) -> Heard {
     let Some(header) = bytes.first_chunk::<HEADER>() else { return Heard::Other };
     if header[..2] != id.to_be_bytes() || header[2] & 0x80 == 0 {
@@ -384,7 +378,7 @@ pub(crate) fn hear(bytes: &[u8], asked: &Asked, id: u16) -> Heard {
     }
     let truncated = header[2] & 0x02 != 0;
     let questions = u16::from_be_bytes([header[4], header[5]]);
-    // A server that did not understand the question need not repeat it.
+    // A FORMERR response need not echo the question.
     if questions == 0 && header[3] & 0x0f == ResponseCode::FormErr.low() {
         return Heard::Reply(Box::new(Reply::empty(ResponseCode::FormErr)));
     }

@@ -24,7 +24,7 @@ fn many(count: usize) -> Vec<Data> {
 }
 
 #[test]
-fn a_question_is_read_as_it_was_asked_and_known_in_lower_case() {
+fn query_keeps_its_case_and_has_a_lower_case_key() {
     let asked = asked("WeB.Shop.", RecordType::AAAA, Some(1400));
     assert_eq!(asked.name.to_ascii(), "WeB.Shop.");
     assert_eq!(asked.key.as_deref(), Some("web.shop"));
@@ -54,14 +54,14 @@ fn what_is_found_is_told() {
 }
 
 #[test]
-fn a_name_that_dns_cannot_carry_is_left_out() {
+fn unencodable_name_is_omitted() {
     let question = asked("1.0.0.10.in-addr.arpa.", RecordType::PTR, None);
     let data = vec![Data::Pointer("x".repeat(64)), Data::Pointer("web.front".to_owned())];
     assert_eq!(Reply::found(&question, data, 5).answers.len(), 1);
 }
 
 #[test]
-fn an_answer_that_is_too_large_is_cut_and_says_so() {
+fn oversized_response_is_truncated_and_flagged() {
     for (largest, transport, limit) in [
         (None, Transport::Udp, 512),
         (Some(0), Transport::Udp, 512),
@@ -78,7 +78,7 @@ fn an_answer_that_is_too_large_is_cut_and_says_so() {
         assert_eq!(written.truncated, transport == Transport::Udp && limit < 4000 || limit == 4096);
         assert_eq!(read.edns.is_some(), largest.is_some());
         if written.truncated {
-            // As many as fit, for clients that do not ask again.
+            // Include as many as fit, for clients that do not retry.
             assert!(written.bytes.len() + 16 + OPT > limit, "{largest:?}: {}", written.bytes.len());
         } else {
             assert_eq!(read.answers.len(), 300);
@@ -87,7 +87,7 @@ fn an_answer_that_is_too_large_is_cut_and_says_so() {
 }
 
 #[test]
-fn what_only_comes_in_addition_is_left_out_without_a_word() {
+fn additional_records_are_dropped_without_the_truncation_flag() {
     let question = asked("_http._tcp.web.", RecordType::SRV, None);
     let addresses: Vec<IpAddr> = (0..100).map(|index| IpAddr::from([10, 0, 0, index])).collect();
     let data = vec![Data::Service { port: 80, target: "web.1.front".to_owned(), addresses }];
@@ -99,7 +99,7 @@ fn what_only_comes_in_addition_is_left_out_without_a_word() {
 }
 
 #[test]
-fn what_is_no_question_is_told_so_or_not_answered() {
+fn invalid_query_is_rejected_or_ignored() {
     let code = |bytes: &[u8]| match read(bytes) {
         Received::Rejected(bytes) => Some(Message::from_vec(&bytes).unwrap().metadata.response_code),
         Received::Silence => None,
@@ -128,7 +128,7 @@ fn what_is_no_question_is_told_so_or_not_answered() {
 }
 
 #[test]
-fn only_the_answer_to_the_question_is_heard() {
+fn only_the_matching_response_is_accepted() {
     let question_asked = asked("example.org.", RecordType::A, None);
     let mut answer = Message::new(5, MessageType::Response, OpCode::Query);
     answer.queries.push(hickory_proto::op::Query::query(Name::from_ascii("EXAMPLE.org.").unwrap(), RecordType::A));
@@ -143,16 +143,16 @@ fn only_the_answer_to_the_question_is_heard() {
 
 proptest! {
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..600)) {
         if let Received::Query(asked) = read(&bytes) {
             let _ = write(&asked, &Reply::found(&asked, many(3), 5), Transport::Udp);
         }
         let _ = hear(&bytes, &asked("web.", RecordType::A, None), 7);
     }
 
-    /// Damage to real messages gets further than chance does.
+    /// Corrupted real messages reach deeper into the parser than random bytes.
     #[test]
-    fn no_damage_panics(changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6), cut in any::<prop::sample::Index>()) {
+    fn corrupted_messages_do_not_panic(changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..6), cut in any::<prop::sample::Index>()) {
         let question_asked = asked("_http._tcp.web.", RecordType::SRV, Some(1232));
         let data = vec![
             Data::Service { port: 80, target: "web.1.front".to_owned(), addresses: vec!["10.0.0.1".parse().unwrap()] },
@@ -176,9 +176,9 @@ proptest! {
         }
     }
 
-    /// Whatever is answered can be read again, is within the limit and has the question's id and name.
+    /// Every response parses, fits the size limit, and has the query's id and name.
     #[test]
-    fn what_is_written_is_read(labels in prop::collection::vec("[A-Za-z0-9_]{1,20}", 1..6), count in 0usize..400, largest in prop::option::of(any::<u16>())) {
+    fn responses_round_trip(labels in prop::collection::vec("[A-Za-z0-9_]{1,20}", 1..6), count in 0usize..400, largest in prop::option::of(any::<u16>())) {
         let name = format!("{}.", labels.join("."));
         let question_asked = asked(&name, RecordType::A, largest);
         let written = write(&question_asked, &Reply::found(&question_asked, many(count), 5), Transport::Udp);

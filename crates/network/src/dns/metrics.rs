@@ -1,44 +1,44 @@
-//! Prometheus metrics of the name server.
+//! Prometheus metrics of the DNS server.
 
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// Counters of one host's name server.
+/// Counters of one host's DNS server.
 #[derive(Debug, Clone, Default)]
 pub struct NameMetrics {
-    /// Containers that have a name server now.
+    /// Containers currently served.
     pub containers: Gauge,
-    /// Questions that arrived.
+    /// Queries received.
     pub queries: Counter,
-    /// Answers from networks, absent names included.
+    /// Queries answered locally, including NXDOMAIN.
     pub answers: Counter,
-    /// Questions that went on to upstream servers.
+    /// Queries forwarded to upstream servers.
     pub forwarded: Counter,
-    /// Questions that were answered from what an upstream server said before.
+    /// Queries answered from the cache.
     pub cached: Counter,
-    /// Questions to which no upstream server had an answer.
+    /// Queries that no upstream server answered.
     pub failures: Counter,
-    /// Questions that were refused because a container had too many open.
+    /// Queries refused because a container had too many outstanding.
     pub refused: Counter,
-    /// Packets that are no question.
+    /// Packets that were not valid queries.
     pub malformed: Counter,
-    /// Answers over UDP that were cut short.
+    /// Truncated UDP responses.
     pub truncated: Counter,
 }
 
 impl NameMetrics {
-    /// Makes them part of what is scraped.
+    /// Registers the metrics for scraping.
     pub fn register(&self, registry: &mut Registry) {
         let group = registry.sub_registry_with_prefix("stack_dns");
-        group.register("containers", "Containers that have a name server", self.containers.clone());
-        group.register("queries", "Questions that arrived", self.queries.clone());
-        group.register("answers", "Answers from networks", self.answers.clone());
-        group.register("forwarded", "Questions that went on to upstream servers", self.forwarded.clone());
-        group.register("cached", "Answers from the cache of upstream servers", self.cached.clone());
-        group.register("failures", "Questions to which no upstream server had an answer", self.failures.clone());
-        group.register("refused", "Questions refused because a container had too many open", self.refused.clone());
-        group.register("malformed", "Packets that are no question", self.malformed.clone());
-        group.register("truncated", "Answers over UDP that were cut short", self.truncated.clone());
+        group.register("containers", "Containers served by the DNS server", self.containers.clone());
+        group.register("queries", "Queries received", self.queries.clone());
+        group.register("answers", "Queries answered from local records", self.answers.clone());
+        group.register("forwarded", "Queries forwarded to upstream servers", self.forwarded.clone());
+        group.register("cached", "Queries answered from the cache", self.cached.clone());
+        group.register("failures", "Queries that no upstream server answered", self.failures.clone());
+        group.register("refused", "Queries refused because a container had too many outstanding", self.refused.clone());
+        group.register("malformed", "Packets that were not valid queries", self.malformed.clone());
+        group.register("truncated", "Truncated UDP responses", self.truncated.clone());
     }
 }

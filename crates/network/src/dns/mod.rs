@@ -1,8 +1,8 @@
-//! The name server for containers at 127.0.0.11.
+//! The embedded DNS server for containers, at 127.0.0.11.
 //!
-//! Networks of this host and the state of the cluster publish names in a [`Directory`]. Pure code decides from there: `zone`
-//! finds names, `message` has the wire format, `cache` stores upstream answers. [`NameServers`] opens sockets in the namespace of
-//! each container and answers from `stackd`. `forward` and `exchange` query upstream servers.
+//! Local networks and the cluster state publish names in a [`Directory`]. The logic is pure: `zone` resolves names,
+//! `message` implements the wire format, `cache` stores upstream responses. [`NameServers`] opens sockets in each
+//! container's namespace and serves them from `stackd`. `forward` and `exchange` query upstream servers.
 
 mod cache;
 mod client;

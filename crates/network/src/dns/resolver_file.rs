@@ -1,31 +1,31 @@
-//! Pure. Reads the host's `/etc/resolv.conf` and writes that of a container (resolv.conf(5)).
+//! Pure. Parses the host's `/etc/resolv.conf` and generates a container's (resolv.conf(5)).
 
 use std::net::IpAddr;
 
 use super::sockets::NAME_SERVER;
 
-/// What a resolver file says. Lines that no resolver here needs are left out.
+/// A parsed resolv.conf. Irrelevant lines are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResolverFile {
     /// In order.
     pub servers: Vec<IpAddr>,
-    /// Domains that are tried after a short name; the last line counts.
+    /// Search domains. The last `search` line wins.
     pub search: Vec<String>,
-    /// As they stand there: `ndots:2`, `edns0`.
+    /// Verbatim, e.g. `ndots:2`, `edns0`.
     pub options: Vec<String>,
 }
 
-/// What a container's own settings say instead of the host's.
+/// Container settings that override the host's.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ResolverOverrides {
-    /// `--dns-search`. One `.` alone: no domains at all.
+    /// `--dns-search`. A single `.` means no search domains.
     pub search: Vec<String>,
     /// `--dns-option`.
     pub options: Vec<String>,
 }
 
 impl ResolverFile {
-    /// Reads one; what cannot be understood is passed over, as resolvers do. Zones of link-local addresses are left off.
+    /// Parses the file, skipping invalid lines as resolvers do. Strips the zone from link-local addresses.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         let mut file = Self::default();
@@ -45,8 +45,8 @@ impl ResolverFile {
     }
 }
 
-/// The resolver file of a container whose networks have this name server. `ndots:0` sends a name without a dot as it is
-/// first, as Docker has it, unless the container's own options say otherwise.
+/// Generates resolv.conf for a container that uses the embedded DNS server. Like Docker, it sets `ndots:0` so that
+/// names without a dot are first tried as is, unless the container's options override it.
 #[must_use]
 pub fn container_resolver_file(host: &ResolverFile, own: &ResolverOverrides) -> String {
     let mut text = format!(
@@ -64,7 +64,7 @@ pub fn container_resolver_file(host: &ResolverFile, own: &ResolverOverrides) -> 
     let mut options: Vec<&str> =
         if own.options.is_empty() { &host.options } else { &own.options }.iter().map(String::as_str).collect();
     if own.options.is_empty() {
-        // What the host says of dots is about its own search list and servers.
+        // The host's `ndots` only applies to its own search list and servers.
         options.retain(|option| !option.starts_with("ndots:"));
     }
     if !options.iter().any(|option| option.starts_with("ndots:")) {
@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hosts_file_is_read() {
+    fn host_resolv_conf_is_parsed() {
         let text = "# by systemd\nnameserver 127.0.0.53\n nameserver\t fe80::1%eth0\nnameserver nonsense\nsearch old\n\
                     search corp.example lan\noptions edns0 ndots:2\noptions trust-ad\nsortlist 1.2.3.4\n";
         let file = ResolverFile::parse(text);
@@ -108,7 +108,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(search in prop::collection::vec("[a-z]{1,9}(\\.[a-z]{1,9})?", 0..4), ndots in 0u8..9) {
+        fn generated_file_round_trips(search in prop::collection::vec("[a-z]{1,9}(\\.[a-z]{1,9})?", 0..4), ndots in 0u8..9) {
             let own = ResolverOverrides { search: search.clone(), options: vec![format!("ndots:{ndots}")] };
             let read = ResolverFile::parse(&container_resolver_file(&ResolverFile::default(), &own));
             prop_assert_eq!(read.servers, vec![IpAddr::V4(NAME_SERVER)]);
@@ -117,7 +117,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text in "(?s).{0,300}") {
+        fn arbitrary_text_does_not_panic(text in "(?s).{0,300}") {
             let _ = ResolverFile::parse(&text);
         }
     }

@@ -1,7 +1,7 @@
-//! The name servers of this host's containers: sockets in their network namespaces.
+//! The DNS servers of this host's containers, listening in their network namespaces.
 //!
-//! A container costs two sockets, two small tasks and one buffer. Local names are answered at once. Forwarded queries run in
-//! tasks, with a limited number.
+//! Each container costs two sockets, two small tasks and one buffer. Local names are answered inline. Forwarded queries
+//! run in a bounded number of tasks.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -27,30 +27,30 @@ use super::metrics::NameMetrics;
 use super::sockets::{self, LeadError, ServeError, Sockets};
 use super::zone::Finding;
 
-/// Questions are much smaller.
+/// Real queries are much smaller.
 const LARGEST_QUESTION: usize = 4096;
-/// A TCP connection on which nothing comes is closed after this.
+/// Idle timeout for TCP connections.
 const IDLE: Duration = Duration::from_secs(10);
-/// What the networks of a container that was there before this process have for names is waited for so long, before
-/// questions are answered without it.
+/// After a daemon restart, how long to wait for the names of a running container's networks before answering queries
+/// without them.
 const PUBLISHED_BY: Duration = Duration::from_secs(10);
-/// After an error of a socket that is no client's doing.
+/// Delay after a socket error that no client caused.
 const RESPITE: Duration = Duration::from_millis(100);
 
-/// How the name servers of a host behave.
+/// Configuration of a host's DNS servers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NameServersConfig {
-    /// The host's resolver file. It is read again when it changes.
+    /// The host's resolv.conf. Reloaded when it changes.
     pub host_file: PathBuf,
-    /// How long clients may keep an answer about our own names, in seconds.
+    /// The TTL of local records, in seconds.
     pub time_to_live: u32,
-    /// The most questions of one container that wait for upstream servers.
+    /// Maximum number of outstanding upstream queries per container.
     pub outstanding_per_container: usize,
-    /// The most of all containers.
+    /// Maximum number of outstanding upstream queries across all containers.
     pub outstanding: usize,
-    /// The most TCP connections of one container.
+    /// Maximum number of TCP connections per container.
     pub connections_per_container: usize,
-    /// The most answers of upstream servers that are kept.
+    /// Maximum number of cached upstream responses.
     pub cache_entries: usize,
 }
 
@@ -67,7 +67,7 @@ impl Default for NameServersConfig {
     }
 }
 
-/// The name servers of this host's containers.
+/// The DNS servers of this host's containers.
 #[derive(Debug)]
 pub struct NameServers {
     config: NameServersConfig,
@@ -77,7 +77,7 @@ pub struct NameServers {
     served: Mutex<HashMap<String, Served>>,
 }
 
-/// A container that is served. Its sockets close when this is dropped.
+/// A served container. Dropping it closes the sockets.
 #[derive(Debug)]
 struct Served {
     container: Arc<Container>,
@@ -92,7 +92,7 @@ impl Drop for Served {
     }
 }
 
-/// What both of a container's tasks need.
+/// State shared by a container's UDP and TCP tasks.
 #[derive(Debug)]
 struct Container {
     directory: Arc<Directory>,
@@ -105,11 +105,11 @@ struct Container {
     outstanding: Arc<Semaphore>,
 }
 
-/// A client with the way to its upstream servers.
+/// A client and the route to its upstream servers.
 #[derive(Debug)]
 struct Asker {
     client: Client,
-    /// `None`: the host's servers, whoever they are at the time, or nobody.
+    /// `None`: the host's current nameservers, or no upstream.
     route: Option<Route>,
 }
 
@@ -127,7 +127,7 @@ impl Asker {
     }
 }
 
-/// What is to be done about a packet.
+/// How to handle a packet.
 enum Decision {
     Nothing,
     Answer(Vec<u8>),
@@ -135,7 +135,7 @@ enum Decision {
 }
 
 impl NameServers {
-    /// Serves nobody yet. Names come from the directory.
+    /// Creates an instance without containers that resolves names from `directory`.
     #[must_use]
     pub fn new(config: NameServersConfig, directory: Arc<Directory>) -> Self {
         let metrics = NameMetrics::default();
@@ -144,47 +144,40 @@ impl NameServers {
         Self { config, directory, forwarder: Arc::new(forwarder), metrics, served: Mutex::default() }
     }
 
-    /// What is counted.
     #[must_use]
     pub fn metrics(&self) -> &NameMetrics {
         &self.metrics
     }
 
-    /// Where names are published.
     #[must_use]
     pub fn directory(&self) -> &Arc<Directory> {
         &self.directory
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<String, Served>> {
-        // Each change is a single insertion or removal, so a panic elsewhere leaves it whole.
+        // Each change is a single insertion or removal, so a panic cannot leave the map inconsistent.
         self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves a container at 127.0.0.11:53 of its network namespace, whose loopback interface has to be up. One that is served
-    /// already, e.g. by a `stackd` that is gone, is served anew.
+    /// Serves a container at 127.0.0.11:53 in its network namespace, whose loopback interface must be up. Replaces any
+    /// existing server, e.g. that of a previous `stackd`.
     ///
     /// # Errors
-    /// What the kernel refused. The container is then served as it was before.
+    /// On a kernel error, the existing server stays in place.
     pub async fn serve(&self, id: &str, netns: &File, client: Client) -> Result<(), ServeError> {
         let open = |source| ServeError::Open { id: id.to_owned(), source };
         let sockets = Sockets::open(netns).map_err(open)?;
         self.serve_on(id, netns, client, sockets).await
     }
 
-    /// Serves a container on sockets that are open already.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Serves a container on sockets that are already open.
     pub async fn serve_on(&self, id: &str, netns: &File, client: Client, sockets: Sockets) -> Result<(), ServeError> {
         self.begin(id, netns, client, sockets, Duration::ZERO)
     }
 
-    /// Serves a container that ran while `stackd` was away, on sockets that somebody kept. Questions wait there until the names
-    /// of its networks are published again: nobody hears that a service is unknown because `stackd` is just starting.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Resumes serving a container after a `stackd` restart, on sockets that another process kept open. Queries queue
+    /// there until the names of its networks are published again, so that clients do not get NXDOMAIN while `stackd`
+    /// starts.
     pub async fn resume(&self, id: &str, netns: &File, client: Client, sockets: Sockets) -> Result<(), ServeError> {
         self.begin(id, netns, client, sockets, PUBLISHED_BY)
     }
@@ -235,7 +228,7 @@ impl NameServers {
         Ok(())
     }
 
-    /// Changes what a container may ask, e.g. when it joins a network. Whether it is served at all.
+    /// Updates a container's client settings, e.g. when it joins a network. Returns whether the container is served.
     pub fn update(&self, id: &str, client: Client) -> bool {
         let served = self.lock();
         let Some(served) = served.get(id) else { return false };
@@ -244,15 +237,14 @@ impl NameServers {
         true
     }
 
-    /// No longer serves a container. Its sockets, which keep its network namespace alive, are closed. One that is not served
-    /// is no error.
+    /// Stops serving a container and closes its sockets, which would keep its network namespace alive. Idempotent.
     pub fn stop(&self, id: &str) {
         let mut served = self.lock();
         served.remove(id);
         self.metrics.containers.set(i64::try_from(served.len()).unwrap_or(i64::MAX));
     }
 
-    /// The containers that are served, in no order.
+    /// The served containers, in no particular order.
     #[must_use]
     pub fn served(&self) -> Vec<String> {
         self.lock().keys().cloned().collect()
@@ -262,7 +254,7 @@ impl NameServers {
 impl Container {
     async fn wait_for_names(&self, client: &Client, patience: Duration) {
         if !patience.is_zero() {
-            // What nobody publishes in that time nobody knows any more.
+            // On timeout, assume that the names are gone.
             let _ = tokio::time::timeout(patience, self.directory.wait_until_known(client)).await;
         }
     }
@@ -339,7 +331,7 @@ async fn serve_udp(container: Arc<Container>, socket: Arc<UdpSocket>) {
         let (length, peer) = match socket.recv_from(&mut buffer).await {
             Ok(received) => received,
             Err(error) => {
-                tracing::debug!(%error, "a name server's socket failed");
+                tracing::debug!(%error, "DNS server socket failed");
                 tokio::time::sleep(RESPITE).await;
                 continue;
             }
@@ -348,7 +340,7 @@ async fn serve_udp(container: Arc<Container>, socket: Arc<UdpSocket>) {
         match container.decide(buffer.get(..length).unwrap_or_default(), Transport::Udp) {
             Decision::Nothing => {}
             Decision::Answer(bytes) => {
-                // A client that does not take its answer asks again.
+                // If the response is lost, the client retries.
                 let _ = socket.send_to(&bytes, peer).await;
             }
             Decision::Forward(asked, route, permit) => {
@@ -372,7 +364,7 @@ async fn serve_tcp(container: Arc<Container>, listener: TcpListener, most: usize
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
             Err(error) => {
-                tracing::debug!(%error, "a name server's socket accepts no connection");
+                tracing::debug!(%error, "DNS server could not accept a connection");
                 tokio::time::sleep(RESPITE).await;
                 continue;
             }
@@ -381,14 +373,14 @@ async fn serve_tcp(container: Arc<Container>, listener: TcpListener, most: usize
         let container = Arc::clone(&container);
         connections.spawn(async move {
             if let Err(error) = converse(&container, stream).await {
-                tracing::trace!(%error, "a connection to a name server ended");
+                tracing::trace!(%error, "DNS connection ended");
             }
             drop(permit);
         });
     }
 }
 
-/// Answers questions in the order in which they come, until the client has no more.
+/// Answers queries in order until the client closes the connection.
 async fn converse(container: &Container, mut stream: TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
@@ -400,7 +392,7 @@ async fn converse(container: &Container, mut stream: TcpStream) -> io::Result<()
             Decision::Answer(bytes) => bytes,
             Decision::Forward(asked, route, _permit) => container.forward(&asked, &route, Transport::Tcp).await,
         };
-        // An answer is never longer than what it was allowed to be.
+        // The response was already limited to the maximum TCP size.
         let length = u16::try_from(answer.len()).map_err(io::Error::other)?;
         let mut frame = Vec::with_capacity(2 + answer.len());
         frame.extend(length.to_be_bytes());
@@ -409,14 +401,14 @@ async fn converse(container: &Container, mut stream: TcpStream) -> io::Result<()
     }
 }
 
-/// One question; `None` at the end.
+/// Reads one query. Returns `None` at EOF.
 async fn receive(stream: &mut TcpStream) -> io::Result<Option<Vec<u8>>> {
     let length = match stream.read_u16().await {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
         length => usize::from(length?),
     };
     if length > LARGEST_QUESTION {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "no question is that long"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "the query is too long"));
     }
     let mut question = vec![0; length];
     stream.read_exact(&mut question).await?;

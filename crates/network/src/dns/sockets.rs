@@ -1,7 +1,7 @@
-//! The sockets of a container's name server, and the rules that redirect 127.0.0.11:53 to them.
+//! The sockets of a container's DNS server, and the rules that redirect 127.0.0.11:53 to them.
 //!
-//! The sockets use ports from the kernel instead of 53, because a program in the container may itself serve names on 0.0.0.0:53
-//! or 127.0.0.1:53. An nftables table in the namespace redirects the queries.
+//! The sockets use ephemeral ports instead of 53, because a process in the container may itself listen on 0.0.0.0:53 or
+//! 127.0.0.1:53. An nftables table in the namespace redirects the queries.
 
 use std::fs::File;
 use std::io;
@@ -15,60 +15,43 @@ use stack_netlink::{Conntrack, Error, Filter};
 use crate::in_namespace;
 use stack_oci::Protocol;
 
-/// Where every container on a network finds its name server.
+/// The DNS server address inside every networked container.
 pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 
 /// The table in each container's namespace. Docker's own tools and other programs in the container leave it alone.
 const TABLE: &str = "stack-dns";
 const CHAIN: &str = "output";
-/// Of DNS, over UDP and TCP.
 const PORT: u16 = 53;
-/// The number of attempts to find a port that is free for UDP and for TCP.
+/// Attempts to find a port that is free for both UDP and TCP.
 const PORT_ATTEMPTS: usize = 16;
-/// Room for questions that arrive while `stackd` is being restarted, in bytes of the kernel's accounting.
+/// Buffer for queries that arrive while `stackd` restarts, in bytes as the kernel accounts them.
 const RECEIVE_BUFFER: usize = 1 << 20;
 
-/// Why a container has no name server.
+/// A container's DNS server could not be started.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    /// Its sockets.
-    #[error("could not open the name server's sockets in the network namespace of container {id}")]
-    Open {
-        /// The container.
-        id: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The rules that lead to them.
-    #[error("could not lead 127.0.0.11:53 to the name server in the network namespace of container {id}")]
-    Rules {
-        /// The container.
-        id: String,
-        /// The cause.
-        source: LeadError,
-    },
-    /// The runtime.
-    #[error("could not serve names to container {id}")]
-    Register {
-        /// The container.
-        id: String,
-        /// The cause.
-        source: io::Error,
-    },
+    #[error("could not open the DNS server's sockets in the network namespace of container {id}")]
+    Open { id: String, source: io::Error },
+    #[error("could not redirect 127.0.0.11:53 to the DNS server in the network namespace of container {id}")]
+    Rules { id: String, source: LeadError },
+    /// The sockets could not be registered with the async runtime.
+    #[error("could not start the DNS server for container {id}")]
+    Register { id: String, source: io::Error },
 }
 
-/// Why questions cannot be led to the sockets.
+/// Queries could not be redirected to the sockets.
 #[derive(Debug, thiserror::Error)]
 pub enum LeadError {
-    /// The sockets do not say where they listen.
+    /// The sockets' local addresses could not be read.
     #[error(transparent)]
     Sockets(io::Error),
-    /// What nftables refused.
+    /// An nftables error.
     #[error(transparent)]
     Rules(#[from] Error),
 }
 
-/// The listening sockets of one container. Whoever has them can answer; they keep its network namespace alive.
+/// The listening sockets of one container. Any process that holds them can serve queries. They keep the network
+/// namespace alive.
 #[derive(Debug)]
 pub struct Sockets {
     udp: UdpSocket,
@@ -76,10 +59,7 @@ pub struct Sockets {
 }
 
 impl Sockets {
-    /// Opens them in a network namespace whose loopback interface is up.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Opens the sockets in a network namespace whose loopback interface is up.
     pub fn open(netns: &File) -> io::Result<Self> {
         in_namespace(netns, || {
             let mut attempts = 0;
@@ -99,53 +79,50 @@ impl Sockets {
         })
     }
 
-    /// Sockets that were kept by somebody else while `stackd` was away, first the one for UDP.
+    /// Adopts sockets that another process kept open while `stackd` was down.
     ///
     /// # Errors
-    /// When they are no such sockets.
+    /// Fails if they are not DNS server sockets.
     pub fn resume(udp: OwnedFd, tcp: OwnedFd) -> io::Result<Self> {
         let (udp, tcp) = (UdpSocket::from(udp), TcpListener::from(tcp));
         let ours = |address: SocketAddr| address.ip() == NAME_SERVER;
         if !ours(udp.local_addr()?) || !ours(tcp.local_addr()?) {
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the sockets are not a name server's"));
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, "the sockets do not belong to a DNS server"));
         }
         udp.set_nonblocking(true)?;
         tcp.set_nonblocking(true)?;
         Ok(Self { udp, tcp })
     }
 
-    /// For whoever keeps them while `stackd` is away: the socket for UDP, and the one that accepts TCP connections.
+    /// The UDP socket and the TCP listener, for the process that keeps them open while `stackd` is down.
     #[must_use]
     pub fn descriptors(&self) -> [BorrowedFd<'_>; 2] {
         [self.udp.as_fd(), self.tcp.as_fd()]
     }
 
-    /// Where they listen.
-    ///
-    /// # Errors
-    /// When the kernel does not say.
+    /// The local UDP and TCP addresses.
     pub fn addresses(&self) -> io::Result<(SocketAddr, SocketAddr)> {
         Ok((self.udp.local_addr()?, self.tcp.local_addr()?))
     }
 
-    /// The same, for the runtime.
+    /// Returns the sockets for registration with the async runtime.
     pub(crate) fn into_parts(self) -> (UdpSocket, TcpListener) {
         (self.udp, self.tcp)
     }
 }
 
-/// A full buffer loses questions, so it is as large as the kernel lets it be.
+/// Enlarges the receive buffer as far as the kernel allows, since a full buffer drops queries.
 fn enlarge(udp: &UdpSocket) {
-    // Beyond the system's limit only the privileged may go; what the kernel gave otherwise does.
+    // Exceeding the system limit requires privileges. Without them, accept what the kernel grants.
     if setsockopt(udp, sockopt::RcvBufForce, &RECEIVE_BUFFER).is_err() {
         let _ = setsockopt(udp, sockopt::RcvBuf, &RECEIVE_BUFFER);
     }
 }
 
-/// Leads what programs in the namespace send to 127.0.0.11:53 to these addresses, and no longer to others.
+/// Redirects 127.0.0.11:53 in the namespace to these sockets, replacing any previous redirect.
 ///
 /// # Errors
-/// What the kernel refused; the rules from before are then in force.
+/// On a kernel error, the previous rules stay in effect.
 pub(crate) fn lead(netns: &File, sockets: &Sockets) -> Result<(), LeadError> {
     let (udp, tcp) = sockets.addresses().map_err(LeadError::Sockets)?;
     let nftables = Nftables::open_in(netns)?;
@@ -165,8 +142,8 @@ pub(crate) fn lead(netns: &File, sockets: &Sockets) -> Result<(), LeadError> {
     Ok(forget(netns, [udp.port(), tcp.port()])?)
 }
 
-/// Forgets questions that were led to other sockets: a question from the port of such a one, which the kernel remembers for
-/// half a minute, would go where nobody listens any more.
+/// Deletes conntrack entries that point to other sockets. They last 30 seconds, and a query from the same source port
+/// would go to a closed socket.
 fn forget(netns: &File, ports: [u16; 2]) -> Result<(), Error> {
     let tracking = Conntrack::open_in(netns)?;
     for connection in tracking.connections(Filter::All)? {

@@ -1,7 +1,7 @@
-//! Pure. The names of a network, and their resolution for a container.
+//! Pure. A network's DNS names, and their resolution for a container.
 //!
-//! Names are stored in lower case without the final dot. Each network has a zone for each [`Layer`](super::Layer). A container
-//! sees only the zones of its own networks.
+//! Names are stored in lower case without the trailing dot. Each network has one zone per [`Layer`](super::Layer). A
+//! container sees only the zones of its own networks.
 
 use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -13,52 +13,50 @@ use super::client::Client;
 use super::directory::Layer;
 use stack_oci::Protocol;
 
-/// The names on one network, as whoever decides them publishes them.
+/// The published names of one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkNames {
-    /// The network's name. `web.NETWORK` is the same as `web` on it.
+    /// The network's name. On this network, `web.NETWORK` is equivalent to `web`.
     pub network: String,
-    /// Its subnets: an address of theirs that nobody has is known not to exist.
+    /// Reverse lookups of unassigned addresses in these subnets return NXDOMAIN.
     pub subnets: Vec<IpNet>,
-    /// The containers on it.
     pub endpoints: Vec<EndpointNames>,
-    /// The services on it, those without a container included.
+    /// Includes services without containers.
     pub services: Vec<ServiceNames>,
 }
 
 /// A container on a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EndpointNames {
-    /// Its name, then its short id, slot name and aliases, in any case. Several containers may have the same. The first one
-    /// is what its addresses are called.
+    /// The container's name, then its short id, slot name and aliases, in any letter case. Containers may share a name.
+    /// Reverse lookups return the first.
     pub names: Vec<String>,
     /// IPv4 and IPv6.
     pub addresses: Vec<IpAddr>,
-    /// The service whose task it is.
+    /// Set if the container is a task of a service.
     pub member: Option<Member>,
 }
 
-/// A container's part in a service.
+/// A container's membership in a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The service's name within its stack.
     pub service: String,
-    /// The service's stack.
     pub stack: Option<String>,
-    /// Whether the service's names lead to it. One that starts, is ill or is about to stop keeps only its own names.
+    /// Whether the service's names resolve to this container. A starting, unhealthy or draining container keeps only
+    /// its own names.
     pub serving: bool,
 }
 
 /// A service on a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServiceNames {
-    /// Its name within its stack.
+    /// The name within its stack.
     pub name: String,
-    /// Its stack: the service is also called `NAME.STACK` and `STACK_NAME`.
+    /// With a stack, the service also resolves as `NAME.STACK` and `STACK_NAME`.
     pub stack: Option<String>,
-    /// Further names.
     pub aliases: Vec<String>,
-    /// Its virtual addresses on the network. Where there are any its names lead to them alone; otherwise to its tasks.
+    /// The service's VIPs on the network. Its names resolve to these, or to its tasks if there are none.
     pub virtual_addresses: Vec<IpAddr>,
     /// For SRV records.
     pub ports: Vec<ServicePort>,
@@ -67,15 +65,15 @@ pub struct ServiceNames {
 /// A port that a service listens on.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServicePort {
-    /// As in `_NAME._tcp.SERVICE`; `None`: by its number alone.
+    /// As in `_NAME._tcp.SERVICE`. `None`: addressed by number only.
     pub name: Option<String>,
     /// TCP, UDP or SCTP.
     pub protocol: Protocol,
-    /// On the tasks.
+    /// The port on the tasks.
     pub port: u16,
 }
 
-/// The types of record that are told apart.
+/// The record types that lookups distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A.
@@ -86,20 +84,20 @@ pub(crate) enum Kind {
     Pointer,
     /// SRV.
     Service,
-    /// Whatever there is.
+    /// ANY.
     Any,
-    /// A type of which no name here has records.
+    /// A type for which no local records exist.
     Other,
 }
 
-/// What is known about a name.
+/// The result of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Finding {
-    /// These records; none, where the name has records of other types only.
+    /// Empty if the name only has records of other types.
     Records(Vec<Data>),
-    /// It is ours to say that there is no such name.
+    /// An authoritative NXDOMAIN.
     NoSuchName,
-    /// It is nobody's here.
+    /// The name is not local.
     Elsewhere,
 }
 
@@ -112,20 +110,19 @@ pub(crate) enum Data {
     Pointer(String),
     /// SRV.
     Service {
-        /// The port.
         port: u16,
-        /// A name that has the addresses.
+        /// The name that resolves to the addresses.
         target: String,
-        /// The target's addresses, which save the client a question.
+        /// The target's addresses, which save the client a query.
         addresses: Vec<IpAddr>,
     },
 }
 
-/// Where a name leads.
+/// The addresses that a name resolves to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Entry {
     addresses: Vec<IpAddr>,
-    /// They are a service's virtual ones, beside which others of this name do not count.
+    /// The addresses are a service's VIPs, which hide all other addresses of this name.
     is_virtual: bool,
 }
 
@@ -137,13 +134,13 @@ struct Target {
     addresses: Vec<IpAddr>,
 }
 
-/// What is published of one network in one layer, ready to be looked up.
+/// The names of one network in one layer, indexed for lookup.
 #[derive(Debug)]
 pub(crate) struct Zone {
     source: NetworkNames,
     names: HashMap<String, Entry>,
     services: HashMap<String, Vec<Target>>,
-    /// `_tcp.web`, where `_http._tcp.web` is: no records, but no absent name either.
+    /// Empty non-terminals, such as `_tcp.web` for `_http._tcp.web`: no records, but not NXDOMAIN.
     between: HashSet<String>,
     pointers: HashMap<IpAddr, Vec<String>>,
 }
@@ -215,7 +212,7 @@ impl Zone {
             for alias in aliases {
                 for task in &tasks {
                     let entry = self.names.entry(alias.clone()).or_default();
-                    // The same alias may be another service's with virtual addresses, which then count alone.
+                    // Another service with VIPs may have the same alias. Its VIPs take precedence.
                     if !entry.is_virtual {
                         add(&mut entry.addresses, &task.addresses);
                     }
@@ -249,7 +246,7 @@ impl Zone {
                     names.push(name);
                 } else {
                     self.names.entry(name.clone()).or_default();
-                    // An alias that is the service's name too does not lead to a task that does not serve.
+                    // An alias that equals the service's name must not resolve to a task that is not serving.
                     names.retain(|own| *own != name);
                 }
             }
@@ -279,18 +276,18 @@ impl Member {
     }
 }
 
-/// The zones of one layer, by the network's name.
+/// The zones of one layer, by network name.
 pub(crate) type Zones = HashMap<String, Arc<Zone>>;
 
-/// Everything that is published, layer by layer.
+/// All published zones.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Published {
-    /// By layer.
+    /// Indexed by layer.
     pub layers: [Zones; 2],
 }
 
 impl Published {
-    /// What is published about a network of this container's.
+    /// The zones that this container sees for one of its networks.
     pub fn zones<'a>(&'a self, client: &Client, network: &'a str) -> impl Iterator<Item = &'a Zone> + use<'a> {
         let only = client.layers.get(network).copied();
         let layers =
@@ -298,8 +295,7 @@ impl Published {
         layers.filter_map(move |layer| self.layers.get(layer as usize)?.get(network).map(AsRef::as_ref))
     }
 
-    /// What a container is told about a name, which is in lower case and has no final dot. `turn` says with which of several
-    /// addresses the answer begins.
+    /// Resolves a name (lower case, no trailing dot) for a container. `turn` rotates the addresses for round-robin.
     pub fn find(&self, client: &Client, name: &str, kind: Kind, turn: usize) -> Finding {
         if let Some(address) = reverse_address(name) {
             return self.find_pointer(client, address, kind);
@@ -348,7 +344,7 @@ impl Published {
         if known {
             return Finding::Records(Vec::new());
         }
-        // Below a name of ours only what we know of exists; a name of the world's cannot look like that.
+        // Unknown names of this form under a local name are NXDOMAIN; they cannot be public names.
         let below = parent_service(name);
         if below.is_some_and(|parent| client.networks.iter().any(|network| self.knows(client, network, parent))) {
             return Finding::NoSuchName;
@@ -363,7 +359,7 @@ impl Published {
     /// `None`: the network has no such name.
     fn find_on(&self, client: &Client, network: &str, name: &str, kind: Kind, turn: usize) -> Option<Vec<Data>> {
         let short = name.len().checked_sub(network.len() + 1).filter(|&length| {
-            // A network's name need not be ASCII in lower case, nor begin at a character of this name.
+            // The network's name may be non-ASCII or mixed case, so the offset may not be a character boundary.
             name.is_char_boundary(length)
                 && name.as_bytes()[length] == b'.'
                 && name[length + 1..].eq_ignore_ascii_case(network)
@@ -429,7 +425,7 @@ fn in_turn(data: impl Iterator<Item = Data>, turn: usize) -> Vec<Data> {
     data
 }
 
-/// `web` of `tasks.web`, `_http._tcp.web` and `_tcp.web`.
+/// Extracts `web` from `tasks.web`, `_http._tcp.web` and `_tcp.web`.
 fn parent_service(name: &str) -> Option<&str> {
     if let Some(service) = name.strip_prefix("tasks.") {
         return Some(service);
@@ -441,7 +437,7 @@ fn parent_service(name: &str) -> Option<&str> {
     Some(rest)
 }
 
-/// The address that a name of `in-addr.arpa` or `ip6.arpa` stands for, when it stands for a whole one.
+/// Parses an `in-addr.arpa` or `ip6.arpa` name that denotes a complete address.
 fn reverse_address(name: &str) -> Option<IpAddr> {
     if let Some(labels) = name.strip_suffix(".in-addr.arpa") {
         let mut parts = [0u8; 4];

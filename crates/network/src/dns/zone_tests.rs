@@ -86,7 +86,7 @@ fn describe(finding: &Finding) -> String {
 }
 
 #[test]
-fn two_networks_of_one_name_are_told_apart_by_whose_they_are() {
+fn networks_with_the_same_name_are_distinguished_by_layer() {
     let names = |address: &str| NetworkNames {
         network: "app_default".to_owned(),
         endpoints: vec![container(&["db"], &[address])],
@@ -160,7 +160,7 @@ fn what_is_found_by_whom() {
 }
 
 #[test]
-fn a_virtual_address_counts_alone_whichever_layer_knows_it() {
+fn vip_takes_precedence_in_either_layer() {
     for layer in [0, 1] {
         let mut published = Published::default();
         let virtual_one = NetworkNames {
@@ -181,7 +181,7 @@ fn a_virtual_address_counts_alone_whichever_layer_knows_it() {
 }
 
 #[test]
-fn the_own_stacks_service_is_meant_first() {
+fn service_of_the_own_stack_takes_precedence() {
     let task = |stack: &str, at: &str| EndpointNames {
         names: vec![format!("web.1.{stack}")],
         addresses: addresses(&[at]),
@@ -203,9 +203,9 @@ fn the_own_stacks_service_is_meant_first() {
 }
 
 proptest! {
-    /// Every serving task has the first place equally often, and nobody else is ever in an answer.
+    /// Every serving task comes first equally often, and no other task is ever returned.
     #[test]
-    fn turns_are_fair(serving in prop::collection::vec(any::<bool>(), 1..12), from in 0usize..1000) {
+    fn round_robin_is_fair(serving in prop::collection::vec(any::<bool>(), 1..12), from in 0usize..1000) {
         let endpoints: Vec<EndpointNames> = serving
             .iter()
             .enumerate()
@@ -235,7 +235,7 @@ proptest! {
         prop_assert_eq!(firsts, expected);
     }
 
-    /// Whatever is published, a client learns of nothing that is on none of its networks.
+    /// A client never sees names from networks that it is not on.
     #[test]
     fn other_networks_stay_hidden(
         published in prop::collection::vec((0usize..3, "[a-c]{1,2}", 1u8..250, any::<bool>()), 0..20),
@@ -265,7 +265,7 @@ proptest! {
     }
 
     #[test]
-    fn no_name_panics(name in "\\PC{0,80}", network in "\\PC{1,8}") {
+    fn arbitrary_names_do_not_panic(name in "\\PC{0,80}", network in "\\PC{1,8}") {
         let mut published = shop();
         let names = NetworkNames {
             network: network.clone(),
@@ -282,7 +282,7 @@ proptest! {
     }
 
     #[test]
-    fn an_address_and_its_reverse_name_are_the_same(bits in any::<u128>(), four in any::<u32>()) {
+    fn reverse_names_round_trip(bits in any::<u128>(), four in any::<u32>()) {
         let six = Ipv6Addr::from(bits);
         let nibbles: Vec<String> = (0..32).map(|index| format!("{:x}", bits >> (4 * index) & 0xf)).collect();
         prop_assert_eq!(reverse_address(&format!("{}.ip6.arpa", nibbles.join("."))), Some(IpAddr::V6(six)));

@@ -1,6 +1,6 @@
-//! Netlink calls for tunnels. No other file of this module has them.
+//! All netlink calls for tunnels.
 //!
-//! Every function works in the given network namespace, whatever the namespace of the thread.
+//! Every function operates on the given network namespace, regardless of the calling thread's.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -15,14 +15,14 @@ use stack_tunnel::{PREFIX, PREFIX_LENGTH, PublicKey};
 use crate::kernel::settings::prepare_interface;
 use crate::kernel::{KernelError, refused};
 
-/// Where nothing else says where addresses within tunnels are, they are nowhere: never by the default route.
+/// Metric of the fallback route that makes tunnel addresses unreachable, so that they never use the default route.
 const LAST_RESORT: u32 = u32::MAX - 1;
 
-/// A link as it was found.
+/// An existing link.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     index: u32,
-    /// The kernel's own WireGuard; else a device whose packets a process reads.
+    /// True for in-kernel WireGuard, false for a TUN device served by a process.
     pub is_kernels: bool,
     mtu: u32,
     up: bool,
@@ -34,21 +34,18 @@ fn open(host: &File) -> Result<Rtnetlink, KernelError> {
 }
 
 fn wireguard(host: &File) -> Result<Wireguard, KernelError> {
-    let what = || "open a socket for WireGuard in the host's network namespace".to_owned();
+    let what = || "open a WireGuard netlink socket in the host's network namespace".to_owned();
     Wireguard::open_in(host).map_err(refused(what))
 }
 
-/// Whether the kernel has WireGuard; where it is a module, it is loaded.
+/// Whether the kernel supports WireGuard. Loads the module if needed.
 pub fn has_wireguard(host: &File) -> bool {
     wireguard(host).is_ok()
 }
 
-/// The link of this name.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// Looks up a link by name.
 pub fn link(host: &File, name: &str) -> Result<Option<Link>, KernelError> {
-    let ask = || refused(|| format!("look at the link {name}"));
+    let ask = || refused(|| format!("look up the link {name}"));
     let connection = open(host)?;
     let Some(found) = connection.link(name).map_err(ask())? else { return Ok(None) };
     let addresses = connection.addresses().map_err(ask())?.into_iter();
@@ -61,30 +58,20 @@ pub fn link(host: &File, name: &str) -> Result<Option<Link>, KernelError> {
     }))
 }
 
-/// Makes an interface of the kernel's WireGuard.
-///
-/// # Errors
-/// What the kernel refused.
+/// Creates an in-kernel WireGuard interface.
 pub fn make(host: &File, name: &str) -> Result<(), KernelError> {
     let made = open(host)?.make_link(&NewLink::new(name, LinkKind::Wireguard));
-    made.map_err(refused(|| format!("make the WireGuard interface {name}")))
+    made.map_err(refused(|| format!("create the WireGuard interface {name}")))
 }
 
-/// Removes a link, if it is there.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes a link if it exists.
 pub fn remove(host: &File, name: &str) -> Result<(), KernelError> {
     open(host)?.remove_link(name).map(drop).map_err(refused(|| format!("remove the link {name}")))
 }
 
-/// Gives an interface its MTU and its only address, and sets it up. What is so already is not touched; whether something was
-/// not.
-///
-/// # Errors
-/// What the kernel refused.
+/// Sets an interface's MTU and sole address, and brings it up. Idempotent; returns whether anything changed.
 pub fn prepare(host: &File, name: &str, link: &Link, mtu: u16, address: Ipv6Addr) -> Result<bool, KernelError> {
-    let text = || format!("give {name} the address {address} and set it up");
+    let text = || format!("assign {name} the address {address} and bring it up");
     let what = || refused(text);
     let connection = open(host)?;
     let mut changed = false;
@@ -102,18 +89,15 @@ pub fn prepare(host: &File, name: &str, link: &Link, mtu: u16, address: Ipv6Addr
     Ok(changed)
 }
 
-/// Makes an interface of the kernel what it should be, and says what is so. `said` is where peers were last said to be: one
-/// that is said to be there still is left where it was heard.
-///
-/// # Errors
-/// What the kernel refused.
+/// Configures an in-kernel interface and returns its state. `said` holds the last configured peer endpoints. A peer
+/// whose configured endpoint is unchanged keeps the endpoint that it was last seen at.
 pub fn set(
     host: &File,
     name: &str,
     settings: &Settings,
     said: &BTreeMap<PublicKey, SocketAddr>,
 ) -> Result<(Vec<PeerState>, bool), KernelError> {
-    let what = || refused(|| format!("set the WireGuard interface {name}"));
+    let what = || refused(|| format!("configure the WireGuard interface {name}"));
     let connection = wireguard(host)?;
     let device = connection.device(name).map_err(what())?;
     let is_own = device.public_key == Some(*settings.private_key.public().as_bytes());
@@ -161,13 +145,10 @@ fn peers(device: &Device) -> Vec<PeerState> {
     peers
 }
 
-/// The addresses within tunnels are reached by this link, from this address; in no other way, whatever becomes of the link.
-/// Whether it was otherwise.
-///
-/// # Errors
-/// What the kernel refused.
+/// Routes tunnel addresses through this link with this source address, and nowhere else even if the link disappears.
+/// Returns whether anything changed.
 pub fn lead(host: &File, name: &str, from: Ipv6Addr) -> Result<bool, KernelError> {
-    let what = || refused(|| format!("send to the addresses within tunnels by {name}"));
+    let what = || refused(|| format!("route tunnel addresses through {name}"));
     let connection = open(host)?;
     let index = connection.link(name).map_err(what())?.map(|link| link.index);
     let own = within_tunnels(&connection).map_err(what())?;
@@ -187,19 +168,16 @@ pub fn lead(host: &File, name: &str, from: Ipv6Addr) -> Result<bool, KernelError
     Ok(changed)
 }
 
-/// The routes to the addresses within tunnels.
+/// The routes to tunnel addresses.
 fn within_tunnels(connection: &Rtnetlink) -> Result<Vec<Route>, stack_netlink::Error> {
     let mut routes = connection.main_routes()?;
     routes.retain(|route| route.to == IpNet::from(Ipv6Net::new_assert(PREFIX, PREFIX_LENGTH)));
     Ok(routes)
 }
 
-/// Forgets how the addresses within tunnels are reached.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes the routes to tunnel addresses.
 pub fn forget(host: &File) -> Result<(), KernelError> {
-    let what = || refused(|| "forget how the addresses within tunnels are reached".to_owned());
+    let what = || refused(|| "remove the routes to tunnel addresses".to_owned());
     let connection = open(host)?;
     for route in within_tunnels(&connection).map_err(what())? {
         connection.remove_route(&route).map_err(what())?;

@@ -1,4 +1,4 @@
-//! Controls `stack-tunnel`: start, discovery, configuration, end.
+//! Starts, discovers, configures and stops `stack-tunnel` processes.
 
 use std::fs::File;
 use std::io;
@@ -14,47 +14,34 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::UnixStream;
 use zeroize::Zeroizing;
 
-/// A tunnel that does not answer in this time is ended and begun anew.
+/// A tunnel process that does not respond within this time is restarted.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// What is wrong with the process of a tunnel.
+/// An error from a tunnel process.
 #[derive(Debug, thiserror::Error)]
 pub enum ProcessError {
-    /// It could not be started.
-    #[error("{} could not be started", program.display())]
-    Start {
-        /// The program.
-        program: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// It could not be spoken to.
-    #[error("the process of {interface} does not answer")]
-    Talk {
-        /// Its interface.
-        interface: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// It did not do what it was told.
-    #[error("the process of {interface} refused: {reason}")]
+    #[error("could not start {}", program.display())]
+    Start { program: PathBuf, source: io::Error },
+    #[error("the tunnel process for {interface} is not responding")]
+    Talk { interface: String, source: io::Error },
+    #[error("the tunnel process for {interface} rejected the request: {reason}")]
     Refused {
-        /// Its interface.
         interface: String,
-        /// Why, as it says.
+        /// As reported by the process.
         reason: String,
     },
 }
 
-/// Where the process of an interface listens.
+/// The control socket of an interface's process.
 fn socket(directory: &Path, interface: &str) -> PathBuf {
     directory.join(format!("{interface}.sock"))
 }
 
-/// Tells the process of an interface what that should be; starts it if there is none. Whether there was none.
+/// Sends the configuration to an interface's process, starting the process if needed. Reports whether it had to be
+/// started.
 ///
 /// # Errors
-/// It cannot be started, does not answer, or could not do it.
+/// Fails if the process cannot start, does not respond, or rejects the configuration.
 pub async fn set(
     host: &File,
     program: &Path,
@@ -78,15 +65,15 @@ pub async fn set(
         Response::State(state) => Ok((state, started)),
         Response::Failed { reason } => Err(ProcessError::Refused { interface: interface.to_owned(), reason }),
         Response::Stopping => {
-            Err(ProcessError::Refused { interface: interface.to_owned(), reason: "it ends".to_owned() })
+            Err(ProcessError::Refused { interface: interface.to_owned(), reason: "it is exiting".to_owned() })
         }
     }
 }
 
-/// Ends the process of an interface, if there is one.
+/// Stops an interface's process, if any.
 ///
 /// # Errors
-/// It is there and does not answer.
+/// Fails if the process exists but does not respond.
 pub async fn stop(directory: &Path, interface: &str) -> Result<(), ProcessError> {
     let path = socket(directory, interface);
     match ask(&path, &Request::Stop).await {
@@ -94,7 +81,7 @@ pub async fn stop(directory: &Path, interface: &str) -> Result<(), ProcessError>
         Err(error) if is_nobody(&error) => {}
         Err(source) => return Err(ProcessError::Talk { interface: interface.to_owned(), source }),
     }
-    // One that is not there is as good.
+    // The socket may already be gone.
     let _ = std::fs::remove_file(path);
     Ok(())
 }
@@ -103,8 +90,8 @@ fn is_nobody(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
 }
 
-/// The process has a session of its own and outlives this one. It takes no descriptor and nothing of the environment along
-/// but the filter of its log.
+/// Starts the process in its own session so that it outlives this one. It inherits no file descriptors and no
+/// environment except the log filter.
 fn start(host: &File, program: &Path, path: &Path, interface: &str) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
@@ -126,14 +113,14 @@ fn start(host: &File, program: &Path, path: &Path, interface: &str) -> io::Resul
         nix::sched::setns(netns.as_fd(), nix::sched::CloneFlags::CLONE_NEWNET)?;
         Ok(())
     };
-    // SAFETY: between fork and exec it makes two system calls, and neither allocates nor takes a lock.
+    // SAFETY: the closure makes two system calls between fork and exec, and neither allocates nor locks.
     unsafe { std::os::unix::process::CommandExt::pre_exec(&mut command, enter) };
     let mut child = command.spawn()?;
-    // Somebody must hear of its end while this process is its parent.
+    // Reap the child if it exits while this process is its parent.
     std::thread::Builder::new().name("tunnel".to_owned()).spawn(move || match child.wait() {
         Ok(status) if status.success() => {}
-        Ok(status) => tracing::warn!("a tunnel's process ended with {status}"),
-        Err(error) => tracing::warn!(%error, "a tunnel's process cannot be waited for"),
+        Ok(status) => tracing::warn!("tunnel process exited with {status}"),
+        Err(error) => tracing::warn!(%error, "could not wait for a tunnel process"),
     })?;
     Ok(())
 }
@@ -147,7 +134,7 @@ async fn ask(path: &Path, request: &Request) -> io::Result<Response> {
         let mut answer = String::new();
         BufReader::new(stream).take(LONGEST_LINE).read_line(&mut answer).await?;
         if answer.is_empty() {
-            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "it ended"));
+            return Err(io::Error::new(io::ErrorKind::ConnectionRefused, "it exited"));
         }
         serde_json::from_str(&answer).map_err(io::Error::other)
     };

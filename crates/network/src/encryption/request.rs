@@ -7,32 +7,32 @@ use serde::{Deserialize, Serialize};
 use stack_tunnel::PrivateKey;
 use stack_tunnel::protocol::Peer;
 
-/// The first of the two UDP ports by which hosts send each other what is encrypted, unless configured otherwise.
+/// The default for the first of the two UDP ports that carry encrypted traffic between hosts.
 pub const DEFAULT_PORT: u16 = 4794;
 
-/// What WireGuard and the headers around it take of the MTU between hosts, in bytes: over IPv4.
+/// Bytes of the underlay MTU used by WireGuard and its outer headers, over IPv4.
 pub const OVERHEAD_IPV4: u32 = 60;
-/// The same over IPv6.
+/// The same overhead over IPv6.
 pub const OVERHEAD_IPV6: u32 = 80;
 
-/// Who encrypts.
+/// The WireGuard implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Implementation {
-    /// The kernel's own WireGuard.
+    /// In-kernel WireGuard.
     Kernel,
     /// `stack-tunnel`.
     UserSpace,
 }
 
-/// How tunnels are made.
+/// Tunnel configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TunnelsConfig {
-    /// The first of two neighbouring UDP ports between hosts.
+    /// The first of two consecutive UDP ports.
     pub port: u16,
-    /// The program `stack-tunnel`.
+    /// The `stack-tunnel` binary.
     pub program: PathBuf,
-    /// `None`: the kernel where it can, else user space.
+    /// `None`: use the kernel if possible, otherwise user space.
     pub implementation: Option<Implementation>,
 }
 
@@ -42,21 +42,19 @@ impl Default for TunnelsConfig {
     }
 }
 
-/// Of the two interfaces that a host has while it replaces its key.
+/// One of the two interfaces that a host has during key rotation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Slot {
     /// The interface on the first port.
     First,
-    /// The interface on the port after that.
+    /// The interface on the next port.
     Second,
 }
 
 impl Slot {
-    /// Both.
     pub const BOTH: [Self; 2] = [Self::First, Self::Second];
 
-    /// The other one.
     #[must_use]
     pub const fn other(self) -> Self {
         match self {
@@ -65,13 +63,13 @@ impl Slot {
         }
     }
 
-    /// The name of its interface.
+    /// The name of the slot's interface.
     #[must_use]
     pub fn link(self, prefix: &str) -> String {
         format!("{prefix}w{}", self as u8)
     }
 
-    /// The port that its interface listens on.
+    /// The port that the slot's interface listens on.
     #[must_use]
     pub const fn port(self, first: u16) -> u16 {
         first.saturating_add(self as u16)
@@ -82,20 +80,19 @@ impl Slot {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OwnKey {
-    /// The key.
     pub private_key: PrivateKey,
-    /// Which interface is its own.
+    /// The interface that uses this key.
     pub slot: Slot,
 }
 
-/// How the host takes part in encrypted networks: whole, replaced at each change.
+/// The host's complete encryption settings, replaced as a whole on each change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Encryption {
-    /// One key, or two while one replaces the other; the first is sent with.
+    /// One key, or two during rotation. The first is used for sending.
     pub keys: Vec<OwnKey>,
-    /// Of the interfaces, in bytes: the MTU between hosts less what WireGuard adds.
+    /// The interfaces' MTU in bytes: the underlay MTU minus the WireGuard overhead.
     pub mtu: u16,
-    /// All keys of all hosts that are spoken to.
+    /// All keys of all peer hosts.
     pub peers: BTreeSet<Peer>,
 }
 
@@ -104,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn slots_have_names_and_ports_that_are_no_others() {
+    fn slots_have_distinct_names_and_ports() {
         assert_eq!(Slot::BOTH.map(|slot| slot.link("stack")), ["stackw0", "stackw1"]);
         assert_eq!(Slot::BOTH.map(|slot| slot.port(4794)), [4794, 4795]);
         assert!(Slot::BOTH.iter().all(|slot| slot.other() != *slot && slot.other().other() == *slot));

@@ -14,58 +14,48 @@ use super::request::{Encryption, Implementation, OwnKey, Slot, TunnelsConfig};
 use super::{kernel, process};
 use crate::KernelError;
 
-/// Why a host can take no part in encrypted networks.
+/// Why a host cannot join encrypted networks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Unable {
-    /// Neither the kernel has WireGuard nor is there a device for user space.
     #[error("its kernel has neither WireGuard nor TUN devices (/dev/net/tun)")]
     NoDevice,
-    /// Addresses within tunnels are of IPv6.
-    #[error("its kernel has no IPv6, which tunnels use between their ends")]
+    /// Tunnel addresses are IPv6.
+    #[error("its kernel has no IPv6, which tunnels need for their inner addresses")]
     NoIpv6,
-    /// The kernel has no WireGuard, and the program is not there.
-    #[error("its kernel has no WireGuard, and the program {program} is not there")]
+    #[error("its kernel has no WireGuard, and {program} is missing")]
     NoProgram {
-        /// Where it should be.
+        /// The expected path.
         program: String,
     },
-    /// The kernel has no WireGuard, and nothing else is wanted.
-    #[error("its kernel has no WireGuard, and its configuration allows nothing else")]
+    #[error("its kernel has no WireGuard, and its configuration disables the user-space fallback")]
     NotByKernel,
 }
 
-/// Why tunnels are not what they should be.
+/// The tunnels could not be reconciled.
 #[derive(Debug, thiserror::Error)]
 pub enum TunnelFailure {
-    /// The host takes no part.
-    #[error("this host can be on no encrypted network: {0}")]
+    #[error("this host cannot join encrypted networks: {0}")]
     Unable(#[from] Unable),
-    /// The kernel refused.
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// A process did not do what it should.
     #[error(transparent)]
     Process(#[from] ProcessError),
-    /// There is a link of that name that is no tunnel.
-    #[error("there is a link {link} that is no tunnel of this host; remove it or rename it")]
-    Foreign {
-        /// Its name.
-        link: String,
-    },
+    #[error("the link {link} exists but is not a tunnel of this host; remove or rename it")]
+    Foreign { link: String },
 }
 
 /// The tunnels of a host.
 #[derive(Debug)]
 pub struct Tunnels {
     config: TunnelsConfig,
-    /// Names of interfaces start with this, as those of overlay networks.
+    /// Prefix of interface names, shared with overlay networks.
     prefix: String,
-    /// Where the sockets of processes are.
+    /// Holds the control sockets of the tunnel processes.
     directory: PathBuf,
     host: File,
     peers: Mutex<BTreeMap<Slot, Vec<PeerState>>>,
-    /// Held by whoever changes something: where the peers of each interface of the kernel were last said to be, and whether
-    /// it is known that nothing is left of former tunnels.
+    /// Locked during changes. Tracks the last configured peer endpoints of each in-kernel interface, and whether
+    /// previous tunnels are known to be cleaned up.
     work: tokio::sync::Mutex<Work>,
 }
 
@@ -76,11 +66,11 @@ struct Work {
 }
 
 impl Tunnels {
-    /// Those of the network namespace of the calling thread. Nothing is asked of the kernel before [`Tunnels::set`]. The
-    /// directory must not outlive a reboot; it is made when it is needed.
+    /// Manages the tunnels in the calling thread's network namespace. Makes no netlink calls before [`Tunnels::set`].
+    /// The directory is created on demand and must not survive a reboot.
     ///
     /// # Errors
-    /// When the namespace cannot be opened.
+    /// Fails if the namespace cannot be opened.
     pub fn open(config: TunnelsConfig, prefix: &str, directory: PathBuf) -> std::io::Result<Self> {
         let host = File::open("/proc/thread-self/ns/net")?;
         Ok(Self {
@@ -93,10 +83,10 @@ impl Tunnels {
         })
     }
 
-    /// Who encrypts on this host.
+    /// Selects the WireGuard implementation for this host.
     ///
     /// # Errors
-    /// Nobody can.
+    /// Fails if none is usable.
     pub async fn implementation(&self) -> Result<Implementation, Unable> {
         if !std::path::Path::new("/proc/sys/net/ipv6").is_dir() {
             return Err(Unable::NoIpv6);
@@ -117,13 +107,13 @@ impl Tunnels {
         Ok(Implementation::UserSpace)
     }
 
-    /// The port that the interface of a key listens on.
+    /// The port that a slot's interface listens on.
     #[must_use]
     pub const fn port(&self, slot: Slot) -> u16 {
         slot.port(self.config.port)
     }
 
-    /// What was last seen of those at the other ends, by the interface.
+    /// The last observed state of the peers, by interface.
     #[must_use]
     pub fn peers(&self) -> BTreeMap<Slot, Vec<PeerState>> {
         self.lock().clone()
@@ -134,11 +124,10 @@ impl Tunnels {
         self.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Makes the tunnels what they should be; `None`: there are none. What is so already is not touched. Whether something
-    /// was not.
+    /// Reconciles the tunnels; `None` removes them all. Idempotent; returns whether anything changed.
     ///
     /// # Errors
-    /// The first thing that could not be done; to be tried again.
+    /// Stops at the first failure. The caller should retry.
     pub async fn set(&self, wanted: Option<&Encryption>) -> Result<bool, TunnelFailure> {
         let mut work = self.work.lock().await;
         let Some(wanted) = wanted else { return self.remove_all(&mut work).await };
@@ -175,7 +164,7 @@ impl Tunnels {
         };
         let mut changed = false;
         let mut link = kernel::link(&self.host, &name)?;
-        // The host was given another kernel, or another configuration.
+        // The host's kernel or configuration changed.
         if link.as_ref().is_some_and(|link| link.is_kernels != (implementation == Implementation::Kernel)) {
             self.remove(work, key.slot).await?;
             changed = true;
@@ -208,7 +197,7 @@ impl Tunnels {
         Ok(changed)
     }
 
-    /// One that does not answer, or is another key's, is replaced.
+    /// Configures the tunnel process, replacing it if it does not respond or has a different key.
     async fn tell(
         &self,
         name: &str,
@@ -217,7 +206,7 @@ impl Tunnels {
         let (program, directory) = (&self.config.program, &self.directory);
         match process::set(&self.host, program, directory, name, settings).await {
             Err(ProcessError::Refused { reason, .. }) => {
-                tracing::warn!(interface = name, reason, "a tunnel is begun anew");
+                tracing::warn!(interface = name, reason, "restarting a tunnel");
                 process::stop(directory, name).await?;
                 process::set(&self.host, program, directory, name, settings).await
             }

@@ -10,18 +10,16 @@ use super::links::{LinkPlan, configure, connect, index_of, open_in};
 use super::{KernelError, Refusal, refused};
 use crate::driver::{Driver, IpvlanMode, IpvlanReach, MacvlanMode, MadeParent};
 
-/// How long a link of the same address may take to go with the container that had it.
+/// How long to wait for an exited container's link with the same address to disappear.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// Between two looks.
+/// Delay between retries.
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// A link that no host has: with it for a parent the kernel makes nothing, and says whether it could.
+/// A nonexistent interface index. With it as the parent, the kernel creates nothing, but its error shows whether the
+/// link type is supported.
 const NO_LINK: u32 = i32::MAX as u32;
 
-/// Whether the kernel makes links of this kind; where they are of a module, this loads it.
-///
-/// # Errors
-/// When it cannot be asked.
+/// Whether the kernel supports this link type. Loads its module if needed.
 pub fn has_kind(kind: &'static str) -> Result<bool, KernelError> {
     let connection = connect()?;
     let probe = "stack-probe";
@@ -34,13 +32,13 @@ pub fn has_kind(kind: &'static str) -> Result<bool, KernelError> {
             NewLink::new(probe, LinkKind::Ipvlan { parent: NO_LINK, mode, reach })
         }
         "vlan" => NewLink::new(probe, LinkKind::Vlan { parent: NO_LINK, id: 1 }),
-        // Of an MTU that is refused.
+        // Use an invalid MTU so that nothing is created.
         _ => NewLink::new(probe, LinkKind::Dummy).mtu(u32::MAX),
     };
     match connection.make_link(&link) {
         Err(error) if error.is_unsupported() => Ok(false),
         Err(error) if matches!(error.errno(), Errno::EPERM | Errno::EACCES) => {
-            Err(refused(|| format!("make links of kind {kind}"))(error))
+            Err(refused(|| format!("create links of type {kind}"))(error))
         }
         Err(_that_it_could) => Ok(true),
         Ok(()) => {
@@ -50,13 +48,13 @@ pub fn has_kind(kind: &'static str) -> Result<bool, KernelError> {
     }
 }
 
-/// Makes a link to be a parent, and sets it up. One that is there is taken.
+/// Creates a parent link and brings it up. Reuses an existing one.
 ///
 /// # Errors
-/// What the kernel refused; a link that it made is gone then.
+/// On failure, a newly created link is removed.
 pub fn make_parent(name: &str, plan: &MadeParent) -> Result<u32, KernelError> {
     let connection = connect()?;
-    let what = || format!("make the parent link {name}");
+    let what = || format!("create the parent link {name}");
     let kind = match plan {
         MadeParent::Dummy => LinkKind::Dummy,
         MadeParent::Vlan { of, id } => {
@@ -71,20 +69,20 @@ pub fn make_parent(name: &str, plan: &MadeParent) -> Result<u32, KernelError> {
     let index = connection.index_of(name).map_err(refused(what))?;
     if let Err(error) = connection.change_link(index, &[LinkChange::Up]) {
         let _ = connection.remove_link(name);
-        return Err(refused(|| format!("set the parent link {name} up"))(error));
+        return Err(refused(|| format!("bring up the parent link {name}"))(error));
     }
     Ok(index)
 }
 
-/// Makes a container's link on a link of the host, inside the container's namespace.
+/// Creates a container's sub-interface of a host link, inside the container's namespace.
 ///
 /// # Errors
-/// What the kernel refused; nothing is left of the link then.
+/// On failure, the link is removed.
 pub async fn make_child(netns: &File, plan: &LinkPlan, parent: u32) -> Result<(), KernelError> {
     let start = tokio::time::Instant::now();
     loop {
         match try_child(netns, plan, parent) {
-            // A container that ended has its link until the kernel has taken its namespace apart, which takes a moment.
+            // An exited container keeps its link until the kernel has destroyed its namespace, which is asynchronous.
             Err(error) if is_in_use(plan, &error) && start.elapsed() < PATIENCE => tokio::time::sleep(PAUSE).await,
             other => return other,
         }
@@ -96,13 +94,14 @@ fn try_child(netns: &File, plan: &LinkPlan, parent: u32) -> Result<(), KernelErr
     let interface = plan.interface.as_str();
     let what = || {
         format!(
-            "make the container's {interface} on its parent, which can be no port of a bridge and no parent of networks of another driver"
+            "create the container's {interface} on its parent, which must not be a bridge port or the parent of a \
+             network with another driver"
         )
     };
     add(&host, netns, plan, parent).map_err(refused(what))?;
     let configured = configure(netns, &inside, plan);
     if configured.is_err() {
-        // The error that is reported is the first one.
+        // Best effort: report the original error.
         let _ = inside.remove_link(interface);
     }
     configured
@@ -110,7 +109,7 @@ fn try_child(netns: &File, plan: &LinkPlan, parent: u32) -> Result<(), KernelErr
 
 fn add(host: &Rtnetlink, netns: &File, plan: &LinkPlan, parent: u32) -> Result<(), Error> {
     let kind = match &plan.driver {
-        // No bridge is a parent.
+        // Bridge networks have no parent.
         Driver::Bridge => return Err(Errno::EINVAL.into()),
         Driver::Macvlan { mode, .. } => LinkKind::Macvlan {
             parent,
@@ -135,14 +134,14 @@ fn add(host: &Rtnetlink, netns: &File, plan: &LinkPlan, parent: u32) -> Result<(
             },
         },
     };
-    // A link of ipvlan has the address of its parent.
+    // An ipvlan link uses its parent's MAC address.
     let address = plan.mac.filter(|_| matches!(plan.driver, Driver::Macvlan { .. })).map(|mac| mac.0);
     host.make_link(&NewLink::new(&plan.interface, kind).mtu(plan.mtu).address(address).netns(netns))
 }
 
 fn is_in_use(plan: &LinkPlan, error: &KernelError) -> bool {
     match &error.source {
-        // A parent that one link has alone says to the second that its request makes no sense.
+        // A parent in passthru mode rejects a second link with EINVAL.
         Refusal::Netlink(error) => match error.errno() {
             Errno::EADDRINUSE | Errno::EBUSY => true,
             Errno::EINVAL => plan.driver.is_for_one(),
@@ -152,19 +151,13 @@ fn is_in_use(plan: &LinkPlan, error: &KernelError) -> bool {
     }
 }
 
-/// Removes a link of a container. One that is gone already is no error.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes a container's link. Succeeds if it is already gone.
 pub fn delete_child(netns: &File, interface: &str) -> Result<(), KernelError> {
     let deleted = open_in(netns)?.remove_link(interface);
     deleted.map(drop).map_err(refused(|| format!("remove the container's {interface}")))
 }
 
-/// Whether a container has a link of this name.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// Whether a container has a link with this name.
 pub fn has_child(netns: &File, interface: &str) -> Result<bool, KernelError> {
     Ok(index_of(&open_in(netns)?, interface)?.is_some())
 }

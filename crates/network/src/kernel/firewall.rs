@@ -1,13 +1,13 @@
-//! Support for other firewalls of the host, such as Docker's.
+//! Coexistence with other firewalls on the host, such as Docker's.
 //!
-//! An `accept` in our table does not override a `drop` in another one. If the iptables chain drops by its policy, our bridges are
-//! added at its end, after all explicit rules. Other tables cause a warning.
+//! An `accept` in our table does not override a `drop` in another. If the iptables chain has a drop policy, accept
+//! rules for our bridges are appended after all explicit rules. Other tables only cause a warning.
 
 use stack_netlink::nftables::{Action, Condition, Family, FoundChain, FoundRule, Nftables, Rule};
 
 use super::{KernelError, refused};
 
-/// Where iptables keeps the rules for packets that are passed on, when it works through nftables.
+/// The table in which iptables-nft keeps its forwarding rules.
 const TABLE: &str = "filter";
 const CHAIN: &str = "FORWARD";
 
@@ -15,19 +15,16 @@ fn connect() -> Result<Nftables, KernelError> {
     Nftables::open().map_err(refused(|| "open an nftables socket".to_owned()))
 }
 
-/// The comment on our rules in the chain of others.
+/// The comment that marks our rules in a foreign chain.
 fn mark(table: &str, bridge: &str, direction: &str) -> String {
     format!("{table}: {direction} {bridge}")
 }
 
-/// Lets bridges through, in the firewall of each family those that have it, and no others of ours, and tells of chains that
-/// still stand in the way.
-///
-/// # Errors
-/// What the kernel refused.
+/// Allows exactly these bridges through each address family's firewall. Returns warnings about chains that still block
+/// them.
 pub fn open_firewalls(table: &str, bridges: &[String], bridges6: &[String]) -> Result<Vec<String>, KernelError> {
     let connection = connect()?;
-    let chains = connection.chains().map_err(refused(|| "list the chains of nftables".to_owned()))?;
+    let chains = connection.chains().map_err(refused(|| "list the nftables chains".to_owned()))?;
     let mut warnings = Vec::new();
     for chain in chains.into_iter().filter(|chain| chain.drops_forwarded && chain.table != table) {
         let concerned: Vec<String> = match chain.family {
@@ -41,8 +38,8 @@ pub fn open_firewalls(table: &str, bridges: &[String], bridges6: &[String]) -> R
             let_through(&connection, chain.family, table, &concerned)?;
         } else if !concerned.is_empty() {
             warnings.push(format!(
-                "the nftables chain `{} {} {}` drops packets that this host passes on; containers reach nothing unless it \
-                 accepts those from and to the interfaces {}",
+                "the nftables chain `{} {} {}` drops forwarded packets; containers have no connectivity unless it \
+                 accepts traffic from and to the interfaces {}",
                 chain.family,
                 chain.table,
                 chain.name,
@@ -69,7 +66,7 @@ fn let_through(connection: &Nftables, family: Family, table: &str, bridges: &[St
         wanted.iter().filter(|(_, mark)| !present.iter().any(|rule| rule.comment == *mark)).cloned().collect();
     let chain = FoundChain { family, table: TABLE.to_owned(), name: CHAIN.to_owned(), drops_forwarded: true };
     let amended = connection.amend(&chain, &gone, &new);
-    amended.map_err(refused(|| format!("let containers through `{family} {TABLE} {CHAIN}`")))
+    amended.map_err(refused(|| format!("allow container traffic in `{family} {TABLE} {CHAIN}`")))
 }
 
 fn our_rules(connection: &Nftables, family: Family, table: &str) -> Result<Vec<FoundRule>, KernelError> {
@@ -82,10 +79,7 @@ fn our_rules(connection: &Nftables, family: Family, table: &str) -> Result<Vec<F
     Ok(rules)
 }
 
-/// Takes our rules out of the chain of others, whatever its policy is now.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes our rules from the foreign chain, regardless of its current policy.
 pub fn close_firewalls(table: &str) -> Result<(), KernelError> {
     let connection = connect()?;
     for family in [Family::Ip, Family::Ip6] {

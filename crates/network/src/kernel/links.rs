@@ -14,33 +14,30 @@ use crate::driver::Driver;
 use crate::forwarding::ClosedLink;
 use crate::request::{DefaultRoute, Ipv6Part, MacAddress, NetworkRecord};
 
-/// The length of 169.254.0.0/16 (RFC 3927).
+/// Prefix length of 169.254.0.0/16 (RFC 3927).
 const LINK_LOCAL_LENGTH: u8 = 16;
-/// The length of a link's part of fe80::/10 (RFC 4291).
+/// Prefix length of a link-local subnet in fe80::/10 (RFC 4291).
 const LINK_LOCAL6_LENGTH: u8 = 64;
 
-/// A link of a container, ready to be made.
+/// The specification of a container link to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LinkPlan {
-    /// What it joins.
     pub driver: Driver,
-    /// The host's end; empty where it has none.
+    /// The host-side name; empty if there is no host side.
     pub host: String,
-    /// The container's end.
+    /// The name inside the container.
     pub interface: String,
-    /// The container's IPv4 address with its subnet's length.
     pub ipv4: Option<Ipv4Net>,
-    /// The container's link-layer address; `None`: the kernel has it.
+    /// The container's MAC address. `None`: chosen by the kernel.
     pub mac: Option<MacAddress>,
-    /// Files below `/proc/sys` and what is written there in the container's namespace.
+    /// Paths under `/proc/sys` and the values to write in the container's namespace.
     pub sysctls: Vec<(String, String)>,
-    /// The container's IPv6 address with its subnet's length.
     pub ipv6: Option<Ipv6Net>,
-    /// Further addresses, which hold on this link alone.
+    /// Additional link-local addresses.
     pub link_local: Vec<IpAddr>,
-    /// The default routes that lead by this link.
+    /// The default routes through this link.
     pub routes: Vec<DefaultRoute>,
-    /// In bytes; `None`: as its bridge or its parent.
+    /// In bytes. `None`: inherited from the bridge or parent.
     pub mtu: Option<u32>,
 }
 
@@ -48,19 +45,13 @@ pub(super) fn connect() -> Result<Rtnetlink, KernelError> {
     Rtnetlink::open().map_err(refused(|| "open a netlink socket".to_owned()))
 }
 
-/// A route socket inside another network namespace.
-///
-/// # Errors
-/// When it cannot be opened there.
+/// Opens an rtnetlink socket in another network namespace.
 pub fn open_in(netns: &File) -> Result<Rtnetlink, KernelError> {
     Rtnetlink::open_in(netns)
         .map_err(refused(|| "open a netlink socket in the container's network namespace".to_owned()))
 }
 
-/// Every destination that the host already routes, default routes and those through `except` left out.
-///
-/// # Errors
-/// When the kernel does not list them.
+/// All destinations that the host routes, except default routes and routes through `except`.
 pub fn host_routes(except: &[String]) -> Result<Vec<IpNet>, KernelError> {
     let connection = connect()?;
     let mut skipped = Vec::new();
@@ -72,16 +63,12 @@ pub fn host_routes(except: &[String]) -> Result<Vec<IpNet>, KernelError> {
     Ok(others.filter(|route| !route.is_default()).map(|route| route.to).collect())
 }
 
-/// The MTU of the link by which the host's default route leads, in bytes: that of IPv4 where there is one. `None`: there is no
-/// default route.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// The MTU in bytes of the link with the host's default route, preferring IPv4. `None` if there is no default route.
 pub fn mtu_outside() -> Result<Option<u32>, KernelError> {
     let connection = connect()?;
     let routes = connection.main_routes().map_err(refused(|| "list the host's routes".to_owned()))?;
     let defaults = routes.iter().filter(|route| route.is_default() && route.link.is_some());
-    // The lowest number is the one that is taken.
+    // The lowest metric wins.
     let taken = defaults.min_by_key(|route| (route.to.addr().is_ipv6(), route.metric.unwrap_or_default()));
     match taken.and_then(|route| route.link) {
         Some(index) => mtu_of(&connection, index),
@@ -90,7 +77,7 @@ pub fn mtu_outside() -> Result<Option<u32>, KernelError> {
 }
 
 fn mtu_of(connection: &Rtnetlink, index: u32) -> Result<Option<u32>, KernelError> {
-    let link = connection.link_at(index).map_err(refused(|| "look up a link of the host".to_owned()))?;
+    let link = connection.link_at(index).map_err(refused(|| "look up a host link".to_owned()))?;
     Ok(link.map(|link| link.mtu))
 }
 
@@ -99,19 +86,13 @@ pub(super) fn index_of(connection: &Rtnetlink, name: &str) -> Result<Option<u32>
     Ok(link.map(|link| link.index))
 }
 
-/// The index of a link of the host, if it exists.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// The index of a host link, if it exists.
 pub fn link_index(name: &str) -> Result<Option<u32>, KernelError> {
     index_of(&connect()?, name)
 }
 
-/// The names of all links of the host that start with `prefix` and go on in digits alone, hexadecimal ones included:
-/// the bridges and links of the engine with that prefix.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// The names of all host links that consist of `prefix` and hexadecimal digits: the bridges and veths of the engine
+/// with that prefix.
 pub fn own_links(prefix: &str) -> Result<Vec<String>, KernelError> {
     let links = connect()?.links().map_err(refused(|| "list the host's links".to_owned()))?;
     let own = |name: &str| {
@@ -123,75 +104,63 @@ pub fn own_links(prefix: &str) -> Result<Vec<String>, KernelError> {
     Ok(links.into_iter().map(|link| link.name).filter(|name| own(name)).collect())
 }
 
-/// The links of the host that are not ours, its loopback left out.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// The host's links other than ours and loopback.
 pub fn other_links(prefix: &str) -> Result<BTreeSet<ClosedLink>, KernelError> {
     let links = connect()?.links().map_err(refused(|| "list the host's links".to_owned()))?;
     let others = links.into_iter().filter(|link| link.name != "lo" && !link.name.starts_with(prefix));
     Ok(others.map(|link| ClosedLink { is_bridge: link.kind == "bridge", name: link.name }).collect())
 }
 
-/// Makes the bridge of a network unless it is there, and gives it its address.
-///
-/// # Errors
-/// What the kernel refused.
+/// Creates a network's bridge if needed, and assigns its address.
 pub fn ensure_bridge(network: &NetworkRecord, mtu: u32) -> Result<u32, KernelError> {
     let connection = connect()?;
     let name = network.link.as_str();
     let own = match (network.gateway, network.ipv6) {
         (Some(gateway), _) if network.has_bridge_address(false) => link_address(gateway),
         (None, Some(part)) => link_address_of(&part.gateway.octets()),
-        // A container may have the gateway's address, and what follows from it.
+        // A container may have the gateway's IP address, and thus the MAC address derived from it.
         _ => link_address_of(network.id.as_bytes()),
     };
     match connection.make_link(&NewLink::new(name, LinkKind::Bridge).address(own).mtu(mtu)) {
         Ok(()) => {}
         Err(error) if error.is_present() => {}
-        Err(error) => return Err(refused(|| format!("make the bridge {name}"))(error)),
+        Err(error) => return Err(refused(|| format!("create the bridge {name}"))(error)),
     }
     let index = index_of(&connection, name)?.ok_or_else(|| {
-        refused(|| format!("keep the bridge {name}"))(std::io::Error::from(std::io::ErrorKind::NotFound))
+        refused(|| format!("find the newly created bridge {name}"))(std::io::Error::from(std::io::ErrorKind::NotFound))
     })?;
     if let Some(part) = network.ipv4().filter(|_| network.has_bridge_address(false)) {
         connection
             .ensure_address(index, Ipv4Net::new_assert(part.gateway, part.net.prefix_len()))
-            .map_err(refused(|| format!("give the bridge {name} the address {}", part.gateway)))?;
+            .map_err(refused(|| format!("assign the bridge {name} the address {}", part.gateway)))?;
     }
-    connection.change_link(index, &[LinkChange::Up]).map_err(refused(|| format!("set the bridge {name} up")))?;
+    connection.change_link(index, &[LinkChange::Up]).map_err(refused(|| format!("bring up the bridge {name}")))?;
     Ok(index)
 }
 
-/// Gives a bridge its IPv6 address, which nobody else can have.
-///
-/// # Errors
-/// What the kernel refused.
+/// Assigns a bridge its IPv6 address, which is known to be unique.
 pub fn give_address6(bridge: &str, index: u32, part: Ipv6Part) -> Result<(), KernelError> {
     let address = Ipv6Net::new_assert(part.gateway, part.net.prefix_len());
-    let what = || format!("give the bridge {bridge} the address {}", part.gateway);
+    let what = || format!("assign the bridge {bridge} the address {}", part.gateway);
     connect()?.ensure_address(index, address).map_err(refused(what))
 }
 
-/// Sets the loopback interface of a namespace up.
-///
-/// # Errors
-/// What the kernel refused.
+/// Brings up a namespace's loopback interface.
 pub fn loopback_up(connection: &Rtnetlink) -> Result<(), KernelError> {
-    connection.set_up("lo").map_err(refused(|| "set the loopback interface up".to_owned()))
+    connection.set_up("lo").map_err(refused(|| "bring up the loopback interface".to_owned()))
 }
 
-/// Makes a link to a container on the bridge with this index. The container's end is made inside its namespace with its last
-/// name, because moving a link costs twenty times what making it does.
+/// Creates a container's veth pair for the bridge with this index. The container's end is created inside its namespace
+/// under its final name, because moving a link costs twenty times as much as creating it.
 ///
 /// # Errors
-/// What the kernel refused; nothing is left of the link then.
+/// On failure, the link is removed.
 pub fn make_link(netns: &File, plan: &LinkPlan, bridge: u32) -> Result<(), KernelError> {
     let inside_connection = open_in(netns)?;
-    // A link of this name is left over from a container of this address that was not taken down.
+    // A link with this name is left over from a container with the same address that was not torn down.
     let host = connect()?;
-    host.remove_link(&plan.host).map_err(refused(|| format!("remove the left-over link {}", plan.host)))?;
-    let what = || format!("make the link {} to the container", plan.host);
+    host.remove_link(&plan.host).map_err(refused(|| format!("remove the leftover link {}", plan.host)))?;
+    let what = || format!("create the link {} to the container", plan.host);
     let address = plan.mac.map(|mac| mac.0);
     let kind = LinkKind::Veth { peer: &plan.interface, netns: Some(netns.as_fd()), address };
     let mtu = match plan.mtu {
@@ -201,7 +170,7 @@ pub fn make_link(netns: &File, plan: &LinkPlan, bridge: u32) -> Result<(), Kerne
     host.make_link(&NewLink::new(&plan.host, kind).mtu(mtu)).map_err(refused(what))?;
     let configured = configure(netns, &inside_connection, plan);
     if configured.is_err() {
-        // The namespace may outlive this attempt; the error that is reported is the first one.
+        // The namespace may outlive this attempt. Report the original error.
         let _ = host.remove_link(&plan.host);
     }
     configured
@@ -210,11 +179,11 @@ pub fn make_link(netns: &File, plan: &LinkPlan, bridge: u32) -> Result<(), Kerne
 pub(super) fn configure(netns: &File, connection: &Rtnetlink, plan: &LinkPlan) -> Result<(), KernelError> {
     let interface = plan.interface.as_str();
     let index = index_of(connection, interface)?.ok_or_else(|| {
-        refused(|| format!("show the container's interface {interface}"))(std::io::Error::from(
+        refused(|| format!("look up the container's interface {interface}"))(std::io::Error::from(
             std::io::ErrorKind::NotFound,
         ))
     })?;
-    // Without IPv6 on its network an interface would only look for routers and neighbours.
+    // Disable IPv6 if the network has none; the interface would only send router and neighbour solicitations.
     let has_ipv6 = plan.ipv6.is_some() || plan.link_local.iter().any(IpAddr::is_ipv6);
     settings::prepare_interface(netns, interface, has_ipv6)
         .map_err(refused(|| format!("prepare the container's {interface}")))?;
@@ -224,12 +193,12 @@ pub(super) fn configure(netns: &File, connection: &Rtnetlink, plan: &LinkPlan) -
         IpAddr::V6(address) => IpNet::V6(Ipv6Net::new_assert(address, LINK_LOCAL6_LENGTH)),
     });
     for address in own.chain(link_local) {
-        let what = || format!("give the container's {interface} the address {}", address.addr());
+        let what = || format!("assign the container's {interface} the address {}", address.addr());
         connection.add_address(index, address).map_err(refused(what))?;
     }
     connection
         .change_link(index, &[LinkChange::Up])
-        .map_err(refused(|| format!("set the container's {interface} up")))?;
+        .map_err(refused(|| format!("bring up the container's {interface}")))?;
     for (name, value) in &plan.sysctls {
         let path = format!("/proc/sys/{name}");
         inside(netns, || std::fs::write(&path, value))
@@ -250,22 +219,19 @@ fn lead_by(connection: &Rtnetlink, index: u32, route: DefaultRoute) -> Result<()
     };
     let made = connection.add_route(&way.through(index));
     made.map_err(refused(|| match route {
-        DefaultRoute::By(gateway) => format!("give the container a default route by {gateway}"),
-        DefaultRoute::Interface { .. } => "give the container a default route through its interface".to_owned(),
+        DefaultRoute::By(gateway) => format!("add the container's default route via {gateway}"),
+        DefaultRoute::Interface { .. } => "add the container's default route through its interface".to_owned(),
     }))
 }
 
-/// Makes the default routes of a container lead through interfaces of it, or through none.
-///
-/// # Errors
-/// What the kernel refused.
+/// Replaces or removes a container's default routes.
 pub fn set_default_routes(
     netns: &File,
     ipv4: Option<(&str, DefaultRoute)>,
     ipv6: Option<(&str, DefaultRoute)>,
 ) -> Result<(), KernelError> {
     let connection = open_in(netns)?;
-    let what = || "take the container's default route away".to_owned();
+    let what = || "remove the container's default route".to_owned();
     for route in [Route::default4(), Route::default6()] {
         connection.remove_route(&route).map_err(refused(what))?;
     }
@@ -280,11 +246,8 @@ pub fn set_default_routes(
     Ok(())
 }
 
-/// Makes the host's end of a link a port of a bridge and sets it up: from here on packets flow. Isolated ports reach the
-/// bridge itself, and not each other.
-///
-/// # Errors
-/// What the kernel refused.
+/// Adds a host-side veth to a bridge and brings it up, which lets traffic flow. Isolated ports can reach the bridge but
+/// not each other.
 pub fn join_bridge(link: &str, bridge_index: u32, isolated: bool) -> Result<(), KernelError> {
     let connection = connect()?;
     let what = |step: &str| format!("{step} the link {link}");
@@ -293,18 +256,15 @@ pub fn join_bridge(link: &str, bridge_index: u32, isolated: bool) -> Result<(), 
     };
     connection
         .change_link(index, &[LinkChange::Master(Some(bridge_index))])
-        .map_err(refused(|| what("put onto its bridge")))?;
-    // With bridge-nf-call-iptables a container that reaches itself by its published port is sent back on the port it
-    // came from, which a bridge does only in hairpin mode.
+        .map_err(refused(|| what("attach to its bridge")))?;
+    // With bridge-nf-call-iptables, a container's packets to its own published port leave through the bridge port they
+    // came from. That needs hairpin mode.
     let flags = [LinkChange::Port(PortFlag::Hairpin, true), LinkChange::Port(PortFlag::Isolated, isolated)];
-    connection.change_link(index, &flags).map_err(refused(|| what("set hairpin mode on")))?;
-    connection.change_link(index, &[LinkChange::Up]).map_err(refused(|| what("set up")))
+    connection.change_link(index, &flags).map_err(refused(|| what("enable hairpin mode on")))?;
+    connection.change_link(index, &[LinkChange::Up]).map_err(refused(|| what("bring up")))
 }
 
-/// Removes a link of the host and thereby its other end. One that is gone already is no error.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes a host link, and with it its peer. Succeeds if it is already gone.
 pub fn delete_link(name: &str) -> Result<(), KernelError> {
     connect()?.remove_link(name).map(drop).map_err(refused(|| format!("remove the link {name}")))
 }

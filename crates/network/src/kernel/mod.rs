@@ -1,6 +1,6 @@
-//! Netlink calls. No other file of this module has them, and they contain no decisions.
+//! All netlink calls for local networks. They contain no decision logic.
 //!
-//! Every function opens a socket in the network namespace of the thread, or in the given one.
+//! Every function opens a socket in the calling thread's network namespace, or in the given one.
 
 mod children;
 mod firewall;
@@ -22,36 +22,34 @@ pub use links::{
 pub use rules::{Rules, RulesSocket};
 pub use tracked::{forget_connections, forget_each, forget_relayed, forget_stale};
 
-/// A request to the kernel that it refused.
+/// A failed kernel request.
 #[derive(Debug, thiserror::Error)]
 #[error("the kernel refused to {what}")]
 pub struct KernelError {
-    /// The request, as the end of a sentence.
+    /// The request, as a verb phrase that completes the message.
     pub what: String,
-    /// The cause.
     pub source: Refusal,
 }
 
-/// Why the kernel, or the way to it, refused.
+/// The underlying error of a failed kernel request.
 #[derive(Debug, thiserror::Error)]
 pub enum Refusal {
-    /// By netlink.
     #[error(transparent)]
     Netlink(#[from] stack_netlink::Error),
-    /// By another system call.
+    /// From any other system call.
     #[error(transparent)]
     System(#[from] io::Error),
 }
 
-/// Turns a refusal into an error that says what was asked.
+/// Returns a closure that adds a description of the request to an error.
 pub fn refused<E: Into<Refusal>>(what: impl FnOnce() -> String) -> impl FnOnce(E) -> KernelError {
     move |source| KernelError { what: what(), source: source.into() }
 }
 
-/// Runs `work` on a thread of its own inside a network namespace; the caller's thread never leaves its own.
+/// Runs `work` on a dedicated thread inside a network namespace. The calling thread stays in its own.
 ///
 /// # Errors
-/// When the thread cannot be made or cannot enter, or what `work` says.
+/// Fails if the thread cannot be spawned or enter the namespace, or if `work` fails.
 pub fn inside<T: Send>(netns: &File, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     std::thread::scope(|scope| {
         let worker = std::thread::Builder::new().name("in-netns".to_owned()).spawn_scoped(scope, move || {

@@ -9,25 +9,22 @@ use stack_netlink::nftables::{Family, FoundRule, Nftables, Table, difference};
 
 use super::{KernelError, refused};
 
-/// A socket for the rules of one network namespace.
+/// An nftables socket for one network namespace.
 ///
-/// The kernel closes it only when it has freed all that transactions have removed, which waits for a grace period of RCU: some
-/// ten milliseconds. So nobody waits for its end: a thread of its own does.
+/// Closing it blocks until the kernel has freed everything that transactions removed, which takes an RCU grace period
+/// (about ten milliseconds). It is therefore closed on a background thread.
 pub struct RulesSocket {
     nftables: Nftables,
-    /// Another descriptor of the socket, while it is dropped. It stands after `nftables`, and so is the last one.
+    /// A duplicate file descriptor, set during drop. Declared after `nftables` so that it is closed last.
     closing: Option<Closing>,
 }
 
-/// The last descriptor of a socket.
+/// The last file descriptor of a socket.
 #[derive(Debug)]
 struct Closing(Option<OwnedFd>);
 
 impl RulesSocket {
-    /// Opens one in a network namespace; `None`: in that of the calling thread.
-    ///
-    /// # Errors
-    /// When the kernel refuses.
+    /// Opens a socket in `netns`, or in the calling thread's namespace if `None`.
     pub fn open(netns: Option<&File>) -> Result<Self, KernelError> {
         let opened = match netns {
             Some(netns) => Nftables::open_in(netns),
@@ -54,7 +51,7 @@ impl Deref for RulesSocket {
 
 impl Drop for RulesSocket {
     fn drop(&mut self) {
-        // Without another descriptor it is closed here, and waited for.
+        // If the duplication fails, the socket is closed synchronously.
         self.closing = self.nftables.as_fd().try_clone_to_owned().ok().map(|last| Closing(Some(last)));
     }
 }
@@ -68,30 +65,27 @@ impl Drop for Closing {
     }
 }
 
-/// The rules of one network namespace, changed by one socket that stays open: to open it costs more than a change.
+/// The rules of one network namespace. The socket stays open because opening it costs more than a change.
 #[derive(Debug)]
 pub struct Rules {
     socket: RulesSocket,
-    /// As it was last seen. It grows with every change of any table in the namespace.
+    /// The last observed generation. Every change to any table in the namespace increments it.
     generation: u32,
-    /// The rules of the table as the kernel shows them; `None`: nobody has looked since it was made.
+    /// The table's rules as listed by the kernel. `None` if not listed since the table was created.
     shown: Option<Vec<FoundRule>>,
 }
 
 impl Rules {
-    /// Those of a network namespace; `None`: of that of the calling thread.
-    ///
-    /// # Errors
-    /// When the socket cannot be opened there.
+    /// Opens the rules of `netns`, or of the calling thread's namespace if `None`.
     pub fn open(netns: Option<&File>) -> Result<Self, KernelError> {
         Ok(Self { socket: RulesSocket::open(netns)?, generation: 0, shown: None })
     }
 
-    /// Makes `want` of what the namespace has: a packet meets all of the old rules or all of the new ones, and tracked
-    /// connections are not touched. Where it is known what the kernel has, only the difference is sent.
+    /// Atomically replaces the table with `want`, leaving conntrack entries alone. If the current table is known
+    /// (`have`), only the diff is sent.
     ///
     /// # Errors
-    /// What the kernel refused; the old rules are then in force.
+    /// On failure, the old rules stay in effect.
     pub fn apply(&mut self, have: Option<&Table>, want: &Table) -> Result<(), KernelError> {
         let what = || format!("replace the nftables table `{} {}`", want.family, want.name);
         self.shown = None;
@@ -99,9 +93,9 @@ impl Rules {
         match changes.map(|changes| self.socket.change(want, &changes)) {
             Some(Ok(())) => {}
             refusal => {
-                // Somebody changed the table, so what it has is not known after all.
+                // Another process changed the table, so the diff does not apply.
                 if let Some(Err(error)) = refusal {
-                    tracing::debug!(%error, table = want.name, "the nftables table is made anew");
+                    tracing::debug!(%error, table = want.name, "recreating the nftables table");
                 }
                 self.socket.replace(want).map_err(refused(what))?;
             }
@@ -110,11 +104,8 @@ impl Rules {
         Ok(())
     }
 
-    /// Keeps how the kernel shows the table, unless that is known or somebody has changed any table since: from then on it is
-    /// seen whether a change was one of this table. Until then each change is taken for one.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// Caches the kernel's listing of the table, unless it is already cached or any table has changed since. With the
+    /// listing, changes to this table can be told from changes to others. Without it, every change counts.
     pub fn learn(&mut self, table: &Table) -> Result<(), KernelError> {
         if self.shown.is_some() {
             return Ok(());
@@ -127,11 +118,8 @@ impl Rules {
         Ok(())
     }
 
-    /// Whether somebody changed the table since. When nobody changed any table, this is one question; otherwise it learns the
+    /// Whether another process changed the table. Costs one request if no table changed; otherwise it also records the
     /// new generation.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
     pub fn differs(&mut self, table: &Table) -> Result<bool, KernelError> {
         let what = || format!("list the nftables table `{} {}`", table.family, table.name);
         let generation = self.socket.generation().map_err(refused(what))?;
@@ -140,7 +128,7 @@ impl Rules {
         }
         let Some(shown) = &self.shown else { return Ok(true) };
         let is_same = |found: &[FoundRule]| {
-            // A table that was made anew by others has the same rules with other handles.
+            // A table that another process recreated has the same rules with different handles.
             found.len() == shown.len()
                 && found
                     .iter()
@@ -150,15 +138,12 @@ impl Rules {
         if !is_same(&self.socket.rules(table.family, &table.name).map_err(refused(what))?) || !self.has_all(table)? {
             return Ok(true);
         }
-        // What was changed while it was read shows next time.
+        // Changes made during the listing are detected next time.
         self.generation = generation;
         Ok(false)
     }
 
-    /// Whether the kernel has the chains and elements of a table, and as many rules in each chain.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// Whether the kernel has the table's chains and elements, and the same number of rules in each chain.
     pub fn has_all(&self, table: &Table) -> Result<bool, KernelError> {
         let what = || format!("list the nftables table `{} {}`", table.family, table.name);
         let mut chains = self.socket.chains().map_err(refused(what))?;
@@ -179,10 +164,7 @@ impl Rules {
         Ok(true)
     }
 
-    /// Removes a table with all that is in it, if it exists.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Removes a table and its contents, if it exists.
     pub fn remove(&self, table: &str) -> Result<(), KernelError> {
         let removed = self.socket.remove(Family::Inet, table);
         removed.map(drop).map_err(refused(|| format!("remove the nftables table `inet {table}`")))

@@ -1,4 +1,4 @@
-//! Kernel settings without a netlink request: `/proc/sys/net` of the network namespace.
+//! Kernel settings that netlink does not cover: the network namespace's `/proc/sys/net`.
 
 use std::fs;
 use std::fs::File;
@@ -8,11 +8,8 @@ use std::path::Path;
 use super::{KernelError, inside, refused};
 use crate::forwarding::NO_DETECTION;
 
-/// What a new bridge must be before it is set up: it takes no routes from what containers say, and has IPv6 only where the
-/// network does. Packets from 127.0.0.1 may leave through it, so that published ports answer there.
-///
-/// # Errors
-/// When a setting is another and cannot be changed.
+/// Sets the sysctls of a new bridge before it is brought up. It ignores router advertisements from containers, has IPv6
+/// only if the network does, and routes packets from 127.0.0.1 so that published ports work there.
 pub fn prepare_bridge(host: &File, bridge: &str, ipv6: bool) -> io::Result<()> {
     inside(host, || {
         set(&format!("/proc/sys/net/ipv4/conf/{bridge}/route_localnet"), "1")?;
@@ -27,10 +24,7 @@ pub fn prepare_bridge(host: &File, bridge: &str, ipv6: bool) -> io::Result<()> {
     })
 }
 
-/// What the interface of a container must be before it is set up, inside its namespace.
-///
-/// # Errors
-/// When a setting is another and cannot be changed.
+/// Sets the sysctls of a container's interface, inside its namespace, before it is brought up.
 pub fn prepare_interface(netns: &File, interface: &str, ipv6: bool) -> io::Result<()> {
     inside(netns, || {
         let directory = format!("/proc/sys/net/ipv6/conf/{interface}");
@@ -42,25 +36,17 @@ pub fn prepare_interface(netns: &File, interface: &str, ipv6: bool) -> io::Resul
     })
 }
 
-/// Lets the host pass packets on between its links.
-///
-/// # Errors
-/// When it is off and cannot be set on.
+/// Enables IP forwarding.
 pub fn pass_on(host: &File, ipv6: bool) -> Result<(), KernelError> {
     inside(host, || {
         set("/proc/sys/net/ipv4/ip_forward", "1")?;
         if ipv6 { pass_on_ipv6() } else { Ok(()) }
     })
-    .map_err(refused(|| {
-        "let the host pass packets on between its links; set it on the host if stackd may not".to_owned()
-    }))
+    .map_err(refused(|| "enable IP forwarding; enable it on the host if stackd lacks permission".to_owned()))
 }
 
-/// A host that passes IPv6 on does not take its own routes from routers any more, unless it is told to do both: so those
-/// links that do take them are told first. A kernel without IPv6 has nothing to pass on.
-///
-/// # Errors
-/// When a setting is another and cannot be changed.
+/// Enables IPv6 forwarding. A forwarding host ignores router advertisements by default, so links that accept them are
+/// first configured to keep doing so. Does nothing on a kernel without IPv6.
 pub fn pass_on_ipv6() -> io::Result<()> {
     let all = "/proc/sys/net/ipv6/conf/all/forwarding";
     if !Path::new(all).exists() || is(all, "1") {
@@ -79,7 +65,7 @@ fn is(path: impl AsRef<Path>, value: &str) -> bool {
     fs::read_to_string(path).is_ok_and(|present| present.trim() == value)
 }
 
-/// Read first: where it is right already, a read-only `/proc/sys` does no harm.
+/// Reads first, so that a read-only `/proc/sys` is fine if the value is already correct.
 fn set(path: &str, value: &str) -> io::Result<()> {
     if is(path, value) {
         return Ok(());

@@ -1,7 +1,7 @@
-//! Containers on overlay networks: connecting and disconnecting.
+//! Connects containers to overlay networks and disconnects them.
 //!
-//! Work for one container waits neither for other containers nor for the periodic check of the host, unless it reuses a released
-//! address. The check ignores unfinished work, so it does not interfere.
+//! An operation on one container waits neither for other containers nor for the periodic host check, unless it reuses a
+//! released address. The check skips interfaces with operations in progress.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs::File;
@@ -23,15 +23,15 @@ use super::state::{PortFlags, port_name};
 use crate::KernelError;
 use crate::kernel::{Rules, loopback_up, open_in, refused as kernel_refused};
 
-/// By container.
+/// The attached containers, by id.
 #[derive(Debug, Default)]
 pub struct Containers {
     all: BTreeMap<String, Container>,
-    /// How many interfaces have been made or removed.
+    /// Counts completed interface creations and removals.
     finished: u64,
-    /// Those that are being removed, and those that were lately, as [`Interface`] has them.
+    /// Interfaces that are being removed or were removed recently.
     leaving: Vec<Interface>,
-    /// Every address of each network, as of the last look: of neighbours and of containers here.
+    /// All remote and local addresses of each network, as of the last check.
     members: BTreeMap<String, BTreeSet<IpAddr>>,
     lost: Arc<Lost>,
 }
@@ -47,11 +47,11 @@ struct Container {
 #[derive(Debug)]
 struct Interface {
     endpoint: OverlayEndpoint,
-    /// The how manieth it was to be made, or to be removed; `None`: that is being done.
+    /// The sequence number of its creation or removal. `None` while in progress.
     finished: Option<u64>,
 }
 
-/// The virtual addresses of services, in a container.
+/// The nftables table for service VIPs in a container.
 #[derive(Debug)]
 struct ServiceTable {
     table: Arc<Table>,
@@ -59,19 +59,17 @@ struct ServiceTable {
     tracked: Tracked,
 }
 
-/// A container as a look finds it.
+/// A container as seen by a reconciliation pass.
 #[derive(Debug)]
 pub struct Guest {
-    /// Its id.
     pub id: String,
-    /// Its network namespace.
     pub netns: Arc<File>,
-    /// Its interfaces that were made before the look began.
+    /// The interfaces that were created before the pass began.
     pub endpoints: Vec<OverlayEndpoint>,
 }
 
 impl Containers {
-    /// One that was there before this process.
+    /// Registers a container that predates this process.
     pub fn adopt(&mut self, id: String, netns: File, endpoints: Vec<OverlayEndpoint>) {
         let interface = |endpoint: OverlayEndpoint| {
             (endpoint.network.clone(), Interface { endpoint, finished: Some(self.finished) })
@@ -80,18 +78,17 @@ impl Containers {
         self.all.insert(id, Container { netns: Arc::new(netns), endpoints, rules: Arc::default() });
     }
 
-    /// All of them.
     pub fn ids(&self) -> Vec<String> {
         self.all.keys().cloned().collect()
     }
 
-    /// A moment, for [`Containers::since`].
+    /// The current sequence number, for [`Containers::since`].
     pub fn now(&self) -> u64 {
         self.finished
     }
 
-    /// All with the interfaces that were made before this moment, and every interface that was made or removed since or is
-    /// being.
+    /// Returns all containers with the interfaces created before `moment`, and all interfaces created, removed or in
+    /// progress since then.
     pub fn since(&mut self, moment: u64) -> (Vec<Guest>, Vec<OverlayEndpoint>) {
         let is_settled = |interface: &Interface| interface.finished.is_some_and(|number| number <= moment);
         self.leaving.retain(|interface| !is_settled(interface));
@@ -108,7 +105,7 @@ impl Containers {
         (guests, moving)
     }
 
-    /// Records the addresses that were released since the last look.
+    /// Records the addresses that were released since the last check.
     pub fn look(&mut self, wanted: &Overlays) {
         let mut members: BTreeMap<String, BTreeSet<IpAddr>> = wanted
             .networks
@@ -128,7 +125,7 @@ impl Containers {
             lost.look(network, has, went.copied());
         }
         lost.retain(|network| self.members.contains_key(network));
-        // A new `Arc` makes every container's table be built again.
+        // A new `Arc` causes every container's table to be rebuilt.
         if lost != *self.lost {
             self.lost = Arc::new(lost);
         }
@@ -139,7 +136,7 @@ impl Containers {
         Arc::clone(&self.lost)
     }
 
-    /// True: an address of the endpoint counted as released.
+    /// Returns true if one of the endpoint's addresses was marked as released.
     fn begin(&mut self, id: &str, netns: Arc<File>, endpoint: &OverlayEndpoint) -> bool {
         let container = self.all.entry(id.to_owned()).or_insert_with(|| Container {
             netns,
@@ -165,7 +162,7 @@ impl Containers {
         }
     }
 
-    /// What was on that network, and the container if that was its last one.
+    /// Returns the endpoint on that network, and the container if that was its last network.
     fn leave(&mut self, id: &str, network: &str) -> Option<(OverlayEndpoint, Option<Container>)> {
         let container = self.all.get_mut(id)?;
         let Interface { endpoint, .. } = container.endpoints.remove(network)?;
@@ -182,7 +179,7 @@ impl Containers {
         }
     }
 
-    /// Whether this container is on that network, and who else here has the address.
+    /// The local container that has this address on the network.
     fn holder(&self, network: &str, address: IpAddr) -> Option<&String> {
         let has = |container: &Container| {
             let interface = container.endpoints.get(network);
@@ -196,7 +193,7 @@ impl Containers {
     }
 }
 
-/// For the networks as they were last: the table of each combination of them that containers are on.
+/// Caches one table per combination of networks that containers are on, for the latest desired state.
 #[derive(Debug, Default)]
 pub struct Tables {
     built: Mutex<Built>,
@@ -209,9 +206,9 @@ struct Built {
 }
 
 impl Tables {
-    /// One value for all containers that are on the same networks.
+    /// Returns the table shared by all containers on the same networks.
     fn of(&self, name: &str, wanted: &Arc<Overlays>, lost: &Arc<Lost>, networks: Vec<String>) -> Arc<Table> {
-        // It is only filled, so a panic elsewhere leaves it whole.
+        // The cache is insert-only, so a panic cannot leave it inconsistent.
         let mut built = self.built.lock().unwrap_or_else(PoisonError::into_inner);
         let is_of = |(had, had_lost): &(_, _)| Arc::ptr_eq(had, wanted) && Arc::ptr_eq(had_lost, lost);
         if !built.of.as_ref().is_some_and(is_of) {
@@ -225,7 +222,7 @@ impl Tables {
     }
 }
 
-/// While it lives, looks at the host leave an interface alone. It ends also when whoever holds it is given up.
+/// A guard that makes reconciliation skip an interface. It is also released if the owning future is cancelled.
 struct Moving<'a, End: FnMut(&mut Containers)> {
     overlay: &'a Overlay,
     end: End,
@@ -238,17 +235,17 @@ impl<End: FnMut(&mut Containers)> Drop for Moving<'_, End> {
 }
 
 impl Overlay {
-    /// Makes a container's table what the networks say that it is on now. Answers whether it was changed.
+    /// Reconciles a container's table with its current networks. Returns whether it changed.
     pub(super) async fn reconcile_rules(&self, id: &str, occasion: Occasion) -> Result<bool, KernelError> {
-        // The kernel's answers are waited for on this thread. Containers that start go first: the next look has them all.
+        // The netlink calls block this thread, so yield to starting containers. The next pass covers them all.
         tokio::task::yield_now().await;
         let own = self.lock().containers.all.get(id).map(|container| Arc::clone(&container.rules));
         let Some(own) = own else { return Ok(false) };
         let mut held = own.lock().await;
-        // Only now: what somebody else has done meanwhile is the newest.
+        // Read the state only now, to include concurrent changes.
         let (wanted, lost, netns, networks) = {
             let state = self.lock();
-            // It may have ended, and begun again elsewhere.
+            // The container may have been detached and attached again.
             let is_same = |container: &&Container| Arc::ptr_eq(&container.rules, &own);
             let Some(container) = state.containers.all.get(id).filter(is_same) else { return Ok(false) };
             let networks: Vec<String> = container.endpoints.keys().cloned().collect();
@@ -256,7 +253,7 @@ impl Overlay {
             (wanted, state.containers.lost(), Arc::clone(&container.netns), networks)
         };
         let table = self.tables.of(&self.config.table, &wanted, &lost, networks);
-        // Should anything fail, what the kernel has is not known.
+        // If anything fails, the kernel's table is unknown.
         let (present, mut known, mut forgettable) = (held.take(), None, Forgotten::default());
         let (mut rules, mut tracked) = match present {
             None => (Rules::open(Some(&netns))?, Tracked::default()),
@@ -284,11 +281,12 @@ impl Overlay {
         done.map(|()| true)
     }
 
-    /// Puts a container on a network: makes its interface, and has the services of the network balanced for it. `netns` is
-    /// its network namespace, e.g. an open `/proc/PID/ns/net`; it is held open until the container is detached.
+    /// Attaches a container to a network: creates its interface and sets up load balancing for the network's services.
+    /// `netns` is its network namespace, e.g. an open `/proc/PID/ns/net`; it stays open until the container is
+    /// detached.
     ///
     /// # Errors
-    /// Why it cannot be; nothing is left of the attempt then.
+    /// On failure, partial work is rolled back.
     pub async fn attach(&self, id: &str, netns: &File, endpoint: &OverlayEndpoint) -> Result<(), OverlayAttachError> {
         let name = &endpoint.network;
         let refused = |source| OverlayAttachError::Kernel { id: id.to_owned(), network: name.clone(), source };
@@ -315,7 +313,7 @@ impl Overlay {
         let made = self.make_endpoint(id, netns, network, endpoint).await;
         if let Err(source) = made {
             if let Err(error) = self.take_off(id, name).await {
-                tracing::warn!(%error, id, "an attempt to attach a container to an overlay network left something behind");
+                tracing::warn!(%error, id, "could not clean up after a failed overlay network attach");
             }
             return Err(refused(source));
         }
@@ -349,18 +347,18 @@ impl Overlay {
         links.execute(&steps).into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Takes a container off a network. One that is not on it is no error.
+    /// Detaches a container from a network. Idempotent.
     ///
     /// # Errors
-    /// What did not work; it is tried again with each reconcile.
+    /// Failed steps are retried on each reconciliation.
     pub async fn detach(&self, id: &str, network: &str) -> Result<(), OverlayFailures> {
         self.take_off(id, network).await
     }
 
-    /// Takes a container off all its networks. One that is on none is no error.
+    /// Detaches a container from all its networks. Idempotent.
     ///
     /// # Errors
-    /// What did not work; it is tried again with each reconcile.
+    /// Failed steps are retried on each reconciliation.
     pub async fn detach_all(&self, id: &str) -> Result<(), OverlayFailures> {
         let networks: Vec<String> = {
             let state = self.lock();
@@ -385,7 +383,7 @@ impl Overlay {
         let moving = Moving { overlay: self, end: |containers| containers.left(&endpoint) };
         let failed = |source| OverlayFailure::Container { id: id.to_owned(), source };
         let mut failures = Vec::new();
-        // First what holds the namespace open: if nobody is in it any more, it goes, and its links with it.
+        // Release the namespace first: if it has no processes left, it is destroyed along with its links.
         let rules = match last {
             Some(container) => self.remove_rules(container).await,
             None => self.reconcile_rules(id, Occasion::Change).await.map(drop),
@@ -403,7 +401,7 @@ impl Overlay {
         let present = container.rules.lock().await.take();
         let rules = match present {
             Some(present) => present.rules,
-            // A process before this one made it.
+            // A previous process created the table.
             None => Rules::open(Some(&container.netns))?,
         };
         rules.remove(&self.config.table)

@@ -1,4 +1,4 @@
-//! Pure. The changes that the kernel needs.
+//! Pure. Diffs the kernel's state against the desired state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,160 +11,117 @@ use super::state::{Bridge, KernelState, LinkAddress, Port, PortFlags, Tunnel};
 /// One request to the kernel.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// A link goes, and with it all that it has.
+    /// Removes a link with all its addresses and entries.
     RemoveLink {
-        /// Its name.
         link: String,
     },
-    /// A bridge comes, not yet up.
+    /// Creates a bridge, initially down.
     MakeBridge {
-        /// Its name.
         link: String,
         /// In bytes.
         mtu: u32,
-        /// Its own.
         mac: LinkAddress,
-        /// Whether it will have addresses of IPv6.
+        /// Whether the bridge will have IPv6 addresses.
         ipv6: bool,
     },
-    /// A VXLAN device comes, not yet up.
+    /// Creates a VXLAN device, initially down.
     MakeTunnel {
-        /// Its name.
         link: String,
-        /// The network's identifier.
         vni: u32,
-        /// Of this host, between hosts.
+        /// This host's underlay address.
         local: IpAddr,
         /// The UDP port.
         port: u16,
         /// In bytes.
         mtu: u32,
     },
-    /// A link gets another MTU.
     SetMtu {
-        /// Its name.
         link: String,
         /// In bytes.
         mtu: u32,
     },
-    /// A bridge gets another link-layer address.
     SetLinkAddress {
-        /// Its name.
         link: String,
-        /// The address.
         mac: LinkAddress,
     },
-    /// A link becomes a port of a bridge.
+    /// Adds a link to a bridge.
     Join {
-        /// Its name.
         link: String,
-        /// The bridge's.
         bridge: String,
     },
-    /// A bridge treats a port otherwise.
     SetPortFlags {
-        /// Its name.
         link: String,
-        /// The flags.
         flags: PortFlags,
     },
-    /// A link is set up.
     SetUp {
-        /// Its name.
         link: String,
     },
-    /// A bridge loses an address.
     RemoveAddress {
-        /// Its name.
         link: String,
-        /// The address.
         address: IpNet,
     },
-    /// A bridge gets an address.
     AddAddress {
-        /// Its name.
         link: String,
-        /// The address.
         address: IpNet,
     },
-    /// A link-layer address is not behind a port any more.
+    /// Removes a bridge FDB entry for a port.
     RemovePortForwarding {
-        /// The port.
         link: String,
-        /// The address.
         mac: LinkAddress,
     },
-    /// A link-layer address is behind a port.
+    /// Adds a bridge FDB entry for a port.
     AddPortForwarding {
-        /// The port.
         link: String,
-        /// The address.
         mac: LinkAddress,
     },
-    /// A tunnel forgets where an interface is.
+    /// Removes the VXLAN FDB entry for a MAC address.
     RemoveForwarding {
-        /// The tunnel.
         link: String,
-        /// The interface's address.
         mac: LinkAddress,
     },
-    /// A tunnel learns where an interface is.
+    /// Adds a VXLAN FDB entry that maps a MAC address to a host.
     AddForwarding {
-        /// The tunnel.
         link: String,
-        /// The interface's address.
         mac: LinkAddress,
-        /// The host.
         host: IpAddr,
     },
-    /// A tunnel learns where an interface went.
+    /// Points a VXLAN FDB entry to another host.
     MoveForwarding {
-        /// The tunnel.
         link: String,
-        /// The interface's address.
         mac: LinkAddress,
-        /// The host.
         host: IpAddr,
     },
-    /// A tunnel does not answer for an address any more.
+    /// Removes a neighbour entry, so the VXLAN device stops proxying ARP or NDP for the address.
     RemoveNeighbour {
-        /// The tunnel.
         link: String,
-        /// The address.
         address: IpAddr,
     },
-    /// A tunnel answers for an address.
+    /// Adds a neighbour entry, so the VXLAN device proxies ARP or NDP for the address.
     AddNeighbour {
-        /// The tunnel.
         link: String,
-        /// The address.
         address: IpAddr,
-        /// Who has it.
         mac: LinkAddress,
     },
-    /// A tunnel answers for an address with another interface.
+    /// Changes the MAC address of a neighbour entry.
     ChangeNeighbour {
-        /// The tunnel.
         link: String,
-        /// The address.
         address: IpAddr,
-        /// Who has it.
         mac: LinkAddress,
     },
-    /// A container's link is made again. Its bridge is joined by the steps after this one.
+    /// Recreates a container's link. Later steps add it to its bridge.
     MakePort {
-        /// The host's end.
+        /// The host-side name.
         link: String,
     },
 }
 
-/// What leads from what was found to what should be, in an order that can be done. Links that are found and not wanted go
-/// only with `remove_ports` and what is theirs: before a new process has adopted what the last one left, it does not know
-/// whose ports they are.
+/// The steps from `have` to `want`, in a valid order. Unwanted container ports and their entries are only removed with
+/// `remove_ports`, because a new process does not know their owners until it has adopted the existing containers.
 #[must_use]
 pub fn difference(have: &KernelState, want: &KernelState, remove_ports: bool) -> Vec<Step> {
     let mut steps = Vec::new();
-    // A tunnel cannot change what it is, and a second one for the same network is refused: the old ones go first.
+    // VXLAN parameters are immutable and the kernel rejects a second device for the same network, so remove the old
+    // ones first.
     let stays =
         |link: &String, tunnel: &Tunnel| want.tunnels.get(link).is_some_and(|wanted| same_tunnel(tunnel, wanted));
     let mut removed: Vec<&String> =
@@ -186,7 +143,7 @@ pub fn difference(have: &KernelState, want: &KernelState, remove_ports: bool) ->
     steps
 }
 
-/// Whether one can become the other without being made anew.
+/// Whether the device can be updated without recreating it.
 fn same_tunnel(have: &Tunnel, want: &Tunnel) -> bool {
     (have.vni, have.local, have.port, have.learning, have.proxy)
         == (want.vni, want.local, want.port, want.learning, want.proxy)
@@ -268,7 +225,7 @@ fn port_steps(link: &str, have: Option<&Port>, want: &Port, steps: &mut Vec<Step
     let joined = have.map(|have| (have.bridge.as_deref(), have.flags, have.up));
     let moved = have.is_none_or(|have| have.bridge != want.bridge);
     join_steps(link, joined, (want.bridge.as_deref(), want.flags), steps);
-    // What is behind a port is known to its bridge, and forgotten when it leaves.
+    // The bridge drops a port's FDB entries when the port leaves it.
     let none = BTreeSet::new();
     let present = have.filter(|_| !moved).map_or(&none, |have| &have.forwarding);
     let gone = present.difference(&want.forwarding);
@@ -277,7 +234,7 @@ fn port_steps(link: &str, have: Option<&Port>, want: &Port, steps: &mut Vec<Step
     steps.extend(new.map(|&mac| Step::AddPortForwarding { link: name(), mac }));
 }
 
-/// A link is set up as the last thing, so that no packet passes before it is what it should be.
+/// The link is brought up last, so that no packet passes before it is fully configured.
 fn join_steps(
     link: &str,
     have: Option<(Option<&str>, PortFlags, bool)>,
@@ -289,7 +246,7 @@ fn join_steps(
     if let Some(bridge) = bridge.filter(|_| !joined) {
         steps.push(Step::Join { link: name(), bridge: bridge.to_owned() });
     }
-    // The flags are those of the membership, and begin anew with it.
+    // Port flags are reset when a link joins a bridge.
     if !joined || have.is_none_or(|(_, present, _)| present != flags) {
         steps.push(Step::SetPortFlags { link: name(), flags });
     }
@@ -307,33 +264,39 @@ impl fmt::Display for Mac {
     }
 }
 
-/// The end of a sentence that begins with "could not".
+/// Formats a verb phrase that follows "could not".
 impl fmt::Display for Step {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::RemoveLink { link } => write!(formatter, "remove the link {link}"),
-            Self::MakeBridge { link, .. } => write!(formatter, "make the bridge {link}"),
+            Self::MakeBridge { link, .. } => write!(formatter, "create the bridge {link}"),
             Self::MakeTunnel { link, vni, local, port, .. } => {
-                write!(formatter, "make the VXLAN device {link} with the identifier {vni} at {local} port {port}")
+                write!(formatter, "create the VXLAN device {link} with VNI {vni} at {local} port {port}")
             }
-            Self::SetMtu { link, mtu } => write!(formatter, "give {link} an MTU of {mtu} bytes"),
-            Self::SetLinkAddress { link, mac } => write!(formatter, "give {link} the link-layer address {}", Mac(*mac)),
-            Self::Join { link, bridge } => write!(formatter, "make {link} a port of {bridge}"),
-            Self::SetPortFlags { link, .. } => write!(formatter, "set how the bridge treats its port {link}"),
-            Self::SetUp { link } => write!(formatter, "set {link} up"),
-            Self::RemoveAddress { link, address } => write!(formatter, "take the address {address} from {link}"),
-            Self::AddAddress { link, address } => write!(formatter, "give {link} the address {address}"),
-            Self::RemovePortForwarding { link, mac } => write!(formatter, "forget {} behind {link}", Mac(*mac)),
-            Self::AddPortForwarding { link, mac } => write!(formatter, "remember {} behind {link}", Mac(*mac)),
-            Self::RemoveForwarding { link, mac } => write!(formatter, "forget by {link} where {} is", Mac(*mac)),
+            Self::SetMtu { link, mtu } => write!(formatter, "set the MTU of {link} to {mtu} bytes"),
+            Self::SetLinkAddress { link, mac } => write!(formatter, "set the MAC address of {link} to {}", Mac(*mac)),
+            Self::Join { link, bridge } => write!(formatter, "add {link} to the bridge {bridge}"),
+            Self::SetPortFlags { link, .. } => write!(formatter, "set the bridge port flags of {link}"),
+            Self::SetUp { link } => write!(formatter, "bring up {link}"),
+            Self::RemoveAddress { link, address } => write!(formatter, "remove the address {address} from {link}"),
+            Self::AddAddress { link, address } => write!(formatter, "assign {link} the address {address}"),
+            Self::RemovePortForwarding { link, mac } => {
+                write!(formatter, "remove the FDB entry for {} on {link}", Mac(*mac))
+            }
+            Self::AddPortForwarding { link, mac } => write!(formatter, "add an FDB entry for {} on {link}", Mac(*mac)),
+            Self::RemoveForwarding { link, mac } => {
+                write!(formatter, "remove the FDB entry on {link} for {}", Mac(*mac))
+            }
             Self::AddForwarding { link, mac, host } | Self::MoveForwarding { link, mac, host } => {
-                write!(formatter, "remember by {link} that {} is at {host}", Mac(*mac))
+                write!(formatter, "add an FDB entry on {link} for {} at {host}", Mac(*mac))
             }
-            Self::RemoveNeighbour { link, address } => write!(formatter, "forget by {link} who has {address}"),
+            Self::RemoveNeighbour { link, address } => {
+                write!(formatter, "remove the neighbour entry on {link} for {address}")
+            }
             Self::AddNeighbour { link, address, mac } | Self::ChangeNeighbour { link, address, mac } => {
-                write!(formatter, "remember by {link} that {} has {address}", Mac(*mac))
+                write!(formatter, "add a neighbour entry on {link} for {} with {address}", Mac(*mac))
             }
-            Self::MakePort { link } => write!(formatter, "make the container's link {link} again"),
+            Self::MakePort { link } => write!(formatter, "recreate the container's link {link}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Errors of overlay networks, one type for each operation.
+//! Overlay network errors, one type per operation.
 
 use std::net::IpAddr;
 
@@ -7,147 +7,77 @@ use ipnet::IpNet;
 use super::request::{OverlayConfigError, OverlayError};
 use crate::KernelError;
 
-/// Why the overlay networks of a host cannot be opened.
+/// An error opening a host's overlay networks.
 #[derive(Debug, thiserror::Error)]
 pub enum OverlayOpenError {
-    /// The configuration makes no sense.
     #[error(transparent)]
     Config(#[from] OverlayConfigError),
-    /// The host's network namespace.
     #[error("could not open the host's network namespace")]
     Namespace(#[source] std::io::Error),
 }
 
-/// Why the networks are not what they were set to.
+/// An error applying the desired overlay networks.
 #[derive(Debug, thiserror::Error)]
 pub enum OverlaySetError {
-    /// They make no sense; those that were set before are still in force.
+    /// The new value is invalid; the previous one stays in effect.
     #[error(transparent)]
     Value(#[from] OverlayError),
-    /// They are in force, and some of it could not be done yet. It is tried again with each reconcile.
+    /// The new value was accepted, but some steps failed. They are retried on each reconciliation.
     #[error(transparent)]
     Failures(#[from] OverlayFailures),
 }
 
-/// Why a container cannot be on a network. Nothing is left of the attempt.
+/// An error attaching a container to an overlay network. Partial work is rolled back.
 #[derive(Debug, thiserror::Error)]
 pub enum OverlayAttachError {
-    /// This host is not told of the network.
-    #[error("container {id} cannot be on the overlay network `{network}`: this host is not on it (yet)")]
-    UnknownNetwork {
-        /// The container.
-        id: String,
-        /// The network.
-        network: String,
-    },
-    /// It is on it.
-    #[error("container {id} is on the overlay network `{network}` already; detach it first")]
-    AlreadyAttached {
-        /// The container.
-        id: String,
-        /// The network.
-        network: String,
-    },
+    #[error("container {id} cannot join the overlay network `{network}`: this host has not joined it (yet)")]
+    UnknownNetwork { id: String, network: String },
+    #[error("container {id} is already on the overlay network `{network}`; detach it first")]
+    AlreadyAttached { id: String, network: String },
     /// No address, or two of one family.
+    #[error("container {id} needs one address, or one per family, on the overlay network `{network}`, but has {count}")]
+    Addresses { id: String, network: String, count: usize },
     #[error(
-        "container {id} needs one address on the overlay network `{network}`, or one of each family, and has {count}"
+        "container {id} cannot use {address} on the overlay network `{network}`: it is outside the network's subnets"
     )]
-    Addresses {
-        /// The container.
-        id: String,
-        /// The network.
-        network: String,
-        /// How many were given.
-        count: usize,
-    },
-    /// An address that the network does not have.
-    #[error("container {id} cannot have {address} on the overlay network `{network}`: it is in none of its subnets")]
-    Foreign {
-        /// The container.
-        id: String,
-        /// The network.
-        network: String,
-        /// The address.
-        address: IpAddr,
-    },
-    /// An address that somebody has.
-    #[error("container {id} cannot have {address} on the overlay network `{network}`: {holder} has it")]
-    Taken {
-        /// The container.
-        id: String,
-        /// The network.
-        network: String,
-        /// The address.
-        address: IpAddr,
-        /// Who has it.
-        holder: String,
-    },
-    /// The link-layer address is not the one that the other hosts answer with.
-    #[error("container {id} has another link-layer address on `{network}` than the one that goes with {address}")]
+    Foreign { id: String, network: String, address: IpAddr },
+    #[error("container {id} cannot use {address} on the overlay network `{network}`: it is in use by {holder}")]
+    Taken { id: String, network: String, address: IpAddr, holder: String },
+    /// The MAC address differs from the one in the other hosts' neighbour entries.
+    #[error("the MAC address of container {id} on `{network}` does not match the one derived from {address}")]
     LinkAddress {
-        /// The container.
         id: String,
-        /// The network.
         network: String,
-        /// Its first address.
+        /// The container's first address.
         address: IpAddr,
     },
-    /// The kernel refused.
     #[error("could not attach container {id} to the overlay network `{network}`")]
-    Kernel {
-        /// The container.
-        id: String,
-        /// The network.
-        network: String,
-        /// The cause.
-        source: KernelError,
-    },
+    Kernel { id: String, network: String, source: KernelError },
 }
 
-/// One of several things that did not work.
+/// One failed step of a reconciliation.
 #[derive(Debug, thiserror::Error)]
 pub enum OverlayFailure {
-    /// A network whose subnet is elsewhere too: it is not made.
+    /// The network's subnet is already routed, so the network is not created.
     #[error(
         "overlay network `{network}`: its subnet {subnet} overlaps route {route} of this host; give the \
          network another subnet"
     )]
-    SubnetTaken {
-        /// The network.
-        network: String,
-        /// Its subnet.
-        subnet: IpNet,
-        /// The route of the host.
-        route: IpNet,
-    },
-    /// The host's kernel.
+    SubnetTaken { network: String, subnet: IpNet, route: IpNet },
     #[error(transparent)]
     Kernel(#[from] KernelError),
-    /// A published port with the PROXY protocol.
-    #[error("overlay network `{network}`: port {port}/tcp, which has the PROXY protocol, could not be listened on")]
-    Relay {
-        /// The network.
-        network: String,
-        /// The port.
-        port: u16,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The kernel, for one container.
+    #[error("overlay network `{network}`: could not listen on port {port}/tcp, which uses the PROXY protocol")]
+    Relay { network: String, port: u16, source: std::io::Error },
+    /// A kernel error in one container's namespace.
     #[error("container {id}")]
-    Container {
-        /// The container.
-        id: String,
-        /// The cause.
-        source: KernelError,
-    },
+    Container { id: String, source: KernelError },
 }
 
-/// Everything that did not work; the rest was done.
+/// All failed steps of a reconciliation. The other steps were completed.
 #[derive(Debug, thiserror::Error)]
 #[error("the overlay networks are incomplete: {}", list(failures))]
 pub struct OverlayFailures {
-    /// Each failure, with its cause in its text.
+    /// Each is displayed with its causes.
     pub failures: Vec<OverlayFailure>,
 }
 
@@ -156,7 +86,7 @@ fn list(failures: &[OverlayFailure]) -> String {
     texts.join("; ")
 }
 
-/// The text of a failure with those of its causes.
+/// Formats a failure with its chain of causes.
 pub(super) fn with_causes(error: &OverlayFailure) -> String {
     let mut text = error.to_string();
     let mut source = std::error::Error::source(error);

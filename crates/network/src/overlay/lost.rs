@@ -1,5 +1,6 @@
-//! Pure. Released addresses: a task or container had them, and has ended. When a host fails, connections to its tasks are not
-//! closed. Packets to a released address are rejected, so that the client sees an error at once and not after a TCP timeout.
+//! Pure. Addresses released by tasks or containers that have ended. When a host fails, connections to its tasks are not
+//! closed. Packets to a released address are rejected, so that the client gets an error immediately instead of a TCP
+//! timeout.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
@@ -87,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_lost_until_somebody_has_it_again() {
+    fn address_stays_released_until_it_is_reused() {
         let mut all = Lost::default();
         all.look("net", &BTreeSet::new(), [address(1), address(2)]);
         all.look("other", &BTreeSet::new(), [address(3)]);
@@ -102,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_are_remembered() {
+    fn most_recently_released_addresses_are_kept() {
         let mut all = Lost::default();
         for number in 0..2 * u16::try_from(MOST).expect("small") {
             all.look("net", &BTreeSet::new(), [address(number)]);

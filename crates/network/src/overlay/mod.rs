@@ -1,11 +1,12 @@
-//! Overlay networks on one host: a value that is applied to the kernel.
+//! Overlay networks on one host: a desired state that is applied to the kernel.
 //!
-//! Each host has a bridge and a VXLAN device for a network. The state of the cluster contains all addresses and their hosts, so
-//! there is no learning and no flooding: the VXLAN device answers for known addresses and drops the rest. The namespace of each
-//! client balances virtual addresses, so servers see the client's address. Published ports are rules of the host.
+//! Each host has a bridge and a VXLAN device per network. The cluster state contains all addresses and their hosts, so
+//! there is no learning and no flooding: the VXLAN device answers for known addresses and drops the rest. VIPs are
+//! load-balanced in each client's namespace, so servers see the client's address. Published ports are rules on the
+//! host.
 //!
-//! `request` has the value; `state`, `rules` and `services` compute the desired state, `difference` the changes (all pure);
-//! `kernel` applies them; [`Overlay`] connects them.
+//! `request` has the input; `state`, `rules` and `services` compute the desired state and `difference` the changes (all
+//! pure); `kernel` applies them; [`Overlay`] ties them together.
 
 mod containers;
 mod difference;

@@ -18,8 +18,8 @@ pub fn tunnel(prefix: &str, vni: u32) -> String {
     format!("{prefix}x{vni:06x}")
 }
 
-/// The host's end of the link to the interface with these addresses. 36 bits of a hash: with a thousand containers the
-/// chance that two share a name is one in a hundred thousand, and it is refused then.
+/// The host-side veth name for the interface with these addresses. It uses 36 bits of a hash: with a thousand
+/// containers, the chance of a collision is one in a hundred thousand, and a collision is rejected.
 #[must_use]
 pub fn port(prefix: &str, vni: u32, addresses: impl IntoIterator<Item = IpAddr>) -> String {
     let mut hasher = Sha256::new();
@@ -34,7 +34,7 @@ pub fn port(prefix: &str, vni: u32, addresses: impl IntoIterator<Item = IpAddr>)
     format!("{prefix}p{}", digest.get(..9).unwrap_or_default())
 }
 
-/// Whether a link's name is one of these.
+/// Whether a link name belongs to an overlay network.
 #[must_use]
 pub fn is_own(prefix: &str, name: &str) -> bool {
     let digits = |rest: &str, count| rest.len() == count && rest.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_name_fits_and_is_known_again() {
+    fn names_fit_the_length_limit_and_are_recognized() {
         let port = port("stack", 0x00ff_ffff, ["10.1.2.3".parse().unwrap()]);
         for name in [bridge("stack", 1), tunnel("stack", 0x00ff_ffff), port] {
             assert!(name.len() <= 15, "{name}");

@@ -1,7 +1,7 @@
-//! The overlay networks of this host: desired state and reconciliation.
+//! This host's overlay networks: desired state and reconciliation.
 //!
-//! Changes and periodic checks run the same reconciliation of the whole value. Nothing is stored: the agent and the engine
-//! provide networks and containers after each start.
+//! Changes and periodic checks both reconcile the whole desired state. Nothing is persisted: the agent and the engine
+//! supply the networks and containers after each start.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -28,7 +28,7 @@ use crate::KernelError;
 use crate::datagrams::DatagramServers;
 use crate::kernel::{Rules, close_firewalls, forget_stale, open_firewalls, open_in};
 
-/// How often what somebody else changed is looked for. A look costs a few milliseconds.
+/// How often to check for external changes. A check costs a few milliseconds.
 const PERIOD: Duration = Duration::from_secs(2);
 
 /// The overlay networks of this host.
@@ -40,27 +40,27 @@ pub struct Overlay {
     relays: Relays,
     state: Mutex<State>,
     pub(super) tables: Tables,
-    /// Held by whoever changes what is not of one container alone.
+    /// Held during any change that is not limited to one container.
     work: tokio::sync::Mutex<Work>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct State {
-    /// `None` until it is set: nothing is touched before.
+    /// `None` until set. The kernel is not touched before then.
     pub wanted: Option<Arc<Overlays>>,
     pub containers: Containers,
-    /// All containers that were there before this process are known.
+    /// The containers that predate this process have been registered.
     adopted: bool,
     problems: Vec<String>,
 }
 
-/// What was done to the kernel.
+/// The state applied to the kernel.
 #[derive(Debug, Default)]
 struct Work {
     host_table: Option<HostTable>,
-    /// Who answers datagrams at published ports; `None`: the connections that contradict that were not looked for.
+    /// The backends of published UDP ports. `None` if stale conntrack entries have not been checked yet.
     datagram_servers: Option<DatagramServers>,
-    /// Networks, and what they are with their relayed ports sent to the relays.
+    /// The networks before and after redirecting their relayed ports to the relays.
     arranged: Option<[Arc<Overlays>; 2]>,
 }
 
@@ -70,10 +70,9 @@ struct HostTable {
     rules: Rules,
 }
 
-/// A container that was there before this process.
+/// A container that predates this process.
 #[derive(Debug)]
 pub struct OverlayContainer {
-    /// Its id.
     pub id: String,
     /// Its network namespace, e.g. an open `/proc/PID/ns/net`.
     pub netns: File,
@@ -81,30 +80,30 @@ pub struct OverlayContainer {
     pub endpoints: Vec<OverlayEndpoint>,
 }
 
-/// What a reconcile had to do.
+/// The changes made by a reconciliation.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Reconciled {
-    /// Requests for links and their entries.
+    /// Number of requests for links and their entries.
     pub steps: usize,
-    /// Tables of nftables that were changed.
+    /// Number of nftables tables changed.
     pub tables: usize,
 }
 
-/// Why the kernel is looked at.
+/// The trigger of a reconciliation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Occasion {
-    /// What it should have has changed: what must be done for that is done, and no more.
+    /// The desired state changed. Only that change is applied.
     Change,
-    /// To see whether somebody else changed it.
+    /// A check for external changes.
     Look,
 }
 
 impl Overlay {
-    /// The overlay networks of the network namespace of the calling thread. Nothing is asked of the kernel before
+    /// Manages the overlay networks in the calling thread's network namespace. Makes no netlink calls before
     /// [`Overlay::set`].
     ///
     /// # Errors
-    /// When the configuration makes no sense, or the namespace cannot be opened.
+    /// Fails if the configuration is invalid or the namespace cannot be opened.
     pub fn open(config: OverlayConfig) -> Result<Self, OverlayOpenError> {
         config.check()?;
         let host = File::open("/proc/thread-self/ns/net").map_err(OverlayOpenError::Namespace)?;
@@ -114,12 +113,12 @@ impl Overlay {
     }
 
     pub(super) fn lock(&self) -> MutexGuard<'_, State> {
-        // Every change of the state is a single assignment or insertion, so a panic elsewhere leaves it whole.
+        // Every change is a single assignment or insertion, so a panic cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tells of all containers with interfaces on overlay networks that were there before this process, once, before the
-    /// networks are set. Nothing of theirs is touched; links of others are removed from then on.
+    /// Registers all containers with overlay interfaces that predate this process. Call it once, before setting the
+    /// networks. Their links are kept; from then on, unknown links are removed.
     pub fn adopt(&self, containers: Vec<OverlayContainer>) {
         let mut state = self.lock();
         for OverlayContainer { id, netns, endpoints } in containers {
@@ -128,41 +127,35 @@ impl Overlay {
         state.adopted = true;
     }
 
-    /// Sets what the networks are, and makes them so.
+    /// Sets the desired networks and reconciles them.
     ///
     /// # Errors
-    /// When they make no sense: what was set before is still in force then. Or what could not be done: that is tried again
-    /// with each reconcile, and the rest is done.
+    /// If they are invalid, the previous ones stay in effect. If some steps fail, the others still run and the failed
+    /// ones are retried on each reconciliation.
     pub async fn set(&self, overlays: Overlays) -> Result<Reconciled, OverlaySetError> {
         overlays.check()?;
         self.lock().wanted = Some(Arc::new(overlays));
         Ok(self.reconcile_for(Occasion::Change).await?)
     }
 
-    /// The MTU of the host's interface with this address, in bytes, or of that by which the host reaches it where others have it
-    /// translated; `None`: there is none.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// The MTU in bytes of the host interface that has this address or, behind NAT, routes to it. `None` if there is
+    /// none.
     pub async fn mtu_of(&self, address: IpAddr) -> Result<Option<u32>, KernelError> {
         kernel::mtu_of(&open_in(&self.host)?, address)
     }
 
-    /// What the host reaches otherwise than by its overlay networks.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// The host's routes, excluding those of overlay networks.
     pub async fn routes(&self) -> Result<Vec<IpNet>, KernelError> {
         kernel::other_routes(&open_in(&self.host)?, &self.config.prefix)
     }
 
-    /// What is not as it should be since the last reconcile, for a person.
+    /// Human-readable problems from the last reconciliation.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
         self.lock().problems.clone()
     }
 
-    /// What the host's table should be, as `nft` shows it; empty without networks.
+    /// The host's desired table in `nft` syntax; empty without networks.
     #[must_use]
     pub fn host_table_text(&self) -> String {
         let (wanted, lost) = {
@@ -172,7 +165,7 @@ impl Overlay {
         host_table(&self.config, &wanted, &lost).map(|table| table.to_string()).unwrap_or_default()
     }
 
-    /// Reconciles every two seconds, for as long as it is polled.
+    /// Reconciles every two seconds. Runs until dropped.
     pub async fn keep(&self) {
         let mut ticks = tokio::time::interval(PERIOD);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -181,13 +174,9 @@ impl Overlay {
             ticks.tick().await;
             match self.reconcile().await {
                 Ok(done) if done != Reconciled::default() => {
-                    tracing::info!(
-                        done.steps,
-                        done.tables,
-                        "overlay networks were not as they should be, and are again"
-                    );
+                    tracing::info!(done.steps, done.tables, "repaired drift in the overlay networks");
                 }
-                // Each problem is told once.
+                // Log each problem only once.
                 Err(error) if self.problems() != last => tracing::warn!("{error}"),
                 Ok(_) | Err(_) => {}
             }
@@ -195,10 +184,10 @@ impl Overlay {
         }
     }
 
-    /// Makes the kernel match what the networks should be. Where it does, nothing is touched.
+    /// Reconciles the kernel with the desired networks. Idempotent.
     ///
     /// # Errors
-    /// What could not be done; the rest is.
+    /// Continues past failures and returns them all.
     pub async fn reconcile(&self) -> Result<Reconciled, OverlayFailures> {
         self.reconcile_for(Occasion::Look).await
     }
@@ -236,7 +225,7 @@ impl Overlay {
                 return done;
             }
         };
-        // Only now: of what was seen, nothing is unknown here.
+        // Read the state after observing the kernel, so that every observed link is accounted for.
         let (wanted, (guests, moving), adopted) = {
             let mut state = self.lock();
             (state.wanted.clone().unwrap_or_default(), state.containers.since(began), state.adopted)
@@ -248,7 +237,7 @@ impl Overlay {
             containers.look(&wanted);
             (containers.ids(), containers.lost())
         };
-        // The rules stand before what they are for.
+        // Install the rules before the links that they apply to.
         match self.reconcile_host_table(work, &possible, &lost) {
             Ok(changed) => {
                 done.tables += usize::from(changed);
@@ -256,7 +245,7 @@ impl Overlay {
             }
             Err(error) => failures.push(error.into()),
         }
-        // Whoever makes and removes interfaces meanwhile is left alone.
+        // Skip interfaces that are being created or removed concurrently.
         for endpoint in &moving {
             if let Some(network) = possible.networks.get(&endpoint.network) {
                 have.ports.remove(&port_name(&self.config, network, endpoint));
@@ -284,7 +273,7 @@ impl Overlay {
         done
     }
 
-    /// The networks that can be made: those whose subnets the host does not reach otherwise.
+    /// The networks that can be created: those whose subnets overlap no host route.
     fn possible(
         &self,
         connection: &Rtnetlink,
@@ -322,7 +311,7 @@ impl Overlay {
         Arc::new(possible)
     }
 
-    /// The networks with their relayed ports sent to the relays, which are started and ended.
+    /// Starts and stops relays, and returns the networks with their relayed ports redirected to them.
     fn arrange(&self, work: &mut Work, wanted: Arc<Overlays>, failures: &mut Vec<OverlayFailure>) -> Arc<Overlays> {
         if let Some([of, arranged]) = &work.arranged
             && Arc::ptr_eq(of, &wanted)
@@ -331,7 +320,7 @@ impl Overlay {
         }
         let before = failures.len();
         let arranged = Arc::new(self.relays.arrange(Overlays::clone(&wanted), failures));
-        // What could not be started is tried again.
+        // Do not cache after a failure, so that it is retried.
         work.arranged = (failures.len() == before).then(|| [wanted, Arc::clone(&arranged)]);
         arranged
     }
@@ -339,13 +328,13 @@ impl Overlay {
     fn reconcile_host_table(&self, work: &mut Work, wanted: &Overlays, lost: &Lost) -> Result<bool, KernelError> {
         let present = work.host_table.take();
         let Some(table) = host_table(&self.config, wanted, lost) else {
-            // Also one that a process before this one left.
+            // Also removes a table left by a previous process.
             Rules::open(Some(&self.host))?.remove(&self.config.table)?;
             return Ok(present.is_some());
         };
         let ipv6 = wanted.networks.values().any(OverlayNetwork::has_ipv6);
         kernel::pass_on(&self.host, ipv6)?;
-        // Should anything fail, what the kernel has is not known.
+        // If anything fails, the kernel's table is unknown.
         let (mut rules, mut known) = (None, None);
         if let Some(mut present) = present {
             if !present.rules.differs(&present.table)? {
@@ -355,7 +344,7 @@ impl Overlay {
                 }
                 known = Some(present.table);
             } else {
-                // Whatever was sent without rules went elsewhere.
+                // Packets sent while the rules were missing created wrong conntrack entries.
                 work.datagram_servers = None;
             }
             rules = Some(present.rules);
@@ -365,7 +354,7 @@ impl Overlay {
             None => Rules::open(Some(&self.host))?,
         };
         rules.apply(known.as_ref(), &table)?;
-        // Others change tables of this namespace all the time.
+        // Other programs change tables in this namespace all the time.
         rules.learn(&table)?;
         work.host_table = Some(HostTable { table, rules });
         Ok(true)
@@ -408,8 +397,8 @@ impl Overlay {
         failures.extend(links.execute(&resized).into_iter().map(OverlayFailure::from));
     }
 
-    /// Gives containers' own ends the MTU that the steps give the host's ends of their links. Answers the steps without those
-    /// whose other end did not change: they are tried again.
+    /// Applies the steps' MTU changes to the container ends of the links as well. Returns the steps, minus those whose
+    /// container end failed, so that they are retried.
     fn set_inner_mtus(
         &self,
         steps: &[Step],
@@ -439,7 +428,7 @@ impl Overlay {
         steps
     }
 
-    /// Has clients of published ports that go on from the same socket sent to who serves them now.
+    /// Deletes stale conntrack entries so that active clients of published ports reach the current backends.
     fn forget_stale(&self, work: &mut Work, wanted: &Overlays) -> Result<(), KernelError> {
         let has = datagram_servers(wanted);
         let had = work.datagram_servers.clone().unwrap_or_default();
@@ -466,10 +455,7 @@ impl Overlay {
         changed
     }
 
-    /// Removes everything of the overlay networks from the kernel.
-    ///
-    /// # Errors
-    /// What could not be removed.
+    /// Removes all overlay network state from the kernel.
     pub async fn remove_all(&self) -> Result<(), OverlayFailures> {
         let ids: Vec<String> = {
             let mut state = self.lock();
@@ -487,11 +473,11 @@ impl Overlay {
     }
 }
 
-/// The host's own addresses, by those that other hosts reach it by.
+/// Maps the host's advertised addresses to its local addresses.
 fn own_addresses(connection: &Rtnetlink, overlays: &Overlays) -> Result<BTreeMap<IpAddr, IpAddr>, KernelError> {
     let mut own = BTreeMap::new();
     for network in overlays.networks.values() {
-        // A host that is alone takes the way to itself.
+        // A host without peers uses the route to its own address.
         let peer = network.neighbours.first().map_or(network.underlay, |neighbour| neighbour.host);
         if let Entry::Vacant(place) = own.entry(network.underlay) {
             place.insert(kernel::own_address(connection, network.underlay, peer)?);

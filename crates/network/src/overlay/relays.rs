@@ -1,8 +1,8 @@
-//! Relays for published ports with the PROXY protocol, version 2 (HAProxy's specification of 2020): the task learns the client's
-//! address on any host.
+//! Relays for published ports that use the PROXY protocol, version 2 (HAProxy's 2020 specification), so that a task on
+//! any host learns the client's address.
 //!
-//! A relay listens on the host's addresses on the network, at a port from the kernel, and the rules redirect the published port
-//! to it. Relays and their connections end with this process.
+//! A relay listens on an ephemeral port of the host's addresses on the network, and the rules redirect the published
+//! port to it. Relays and their connections end with this process.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -26,16 +26,16 @@ use super::errors::OverlayFailure;
 use super::request::{Ingress, OverlayNetwork, Overlays};
 use crate::{in_namespace, streams};
 
-/// The most connections of one published port; further ones wait to be accepted.
+/// Maximum connections per published port. Further ones wait in the backlog.
 const CONNECTIONS: usize = 8192;
-/// A task that does not accept in this time is passed over.
+/// Connect timeout, after which the next task is tried.
 const CONNECT: Duration = Duration::from_secs(5);
-/// After an error of a listener that is no client's doing.
+/// Delay after a listener error that no client caused.
 const RESPITE: Duration = Duration::from_millis(100);
-/// The number of attempts to find a port that is free in both families.
+/// Attempts to find a port that is free in both families.
 const PORT_ATTEMPTS: usize = 16;
 
-/// What tells a relay from others: the network, the published port, and the address that it is restricted to.
+/// Identifies a relay: the network, the published port, and the host address it is restricted to.
 type Key = (String, u16, Option<IpAddr>);
 
 /// The relays of a host.
@@ -47,15 +47,15 @@ pub struct Relays {
 
 #[derive(Debug)]
 struct Relay {
-    /// The host's addresses on the network, on which it listens.
+    /// The listen addresses: the host's addresses on the network.
     addresses: Vec<IpAddr>,
-    /// On all of them.
+    /// The same on all addresses.
     port: u16,
     backends: watch::Sender<Backends>,
     listeners: Vec<AbortHandle>,
 }
 
-/// Who may be sent new connections.
+/// The tasks that may receive new connections.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Backends {
     local: Vec<SocketAddr>,
@@ -65,7 +65,7 @@ struct Backends {
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // Connections that were accepted go on.
+        // Accepted connections stay open.
         for listener in &self.listeners {
             listener.abort();
         }
@@ -73,12 +73,12 @@ impl Drop for Relay {
 }
 
 impl Relays {
-    /// None yet, in this network namespace.
+    /// Creates an empty set of relays for this network namespace.
     pub fn new(netns: File) -> Self {
         Self { netns: Arc::new(netns), running: Mutex::default() }
     }
 
-    /// Starts, changes and ends relays. Returns the networks with each relayed port sent to its relay.
+    /// Starts, updates and stops relays. Returns the networks with each relayed port redirected to its relay.
     pub fn arrange(&self, overlays: Overlays, failures: &mut Vec<OverlayFailure>) -> Overlays {
         let mut running = self.running.lock().unwrap_or_else(PoisonError::into_inner);
         let mut arranged = overlays;
@@ -131,7 +131,7 @@ impl Relays {
     }
 }
 
-/// Pure. The port goes to the relay, while there is anybody that it can pass connections on to.
+/// Pure. Redirects the port to the relay if the relay has backends.
 fn redirect(ingress: &mut Ingress, relay: Option<&Relay>) {
     let has_backends = !ingress.local.is_empty() || !ingress.remote.is_empty();
     ingress.local.clear();
@@ -151,7 +151,7 @@ fn backends(ingress: &Ingress) -> Backends {
     Backends { local: at_target(&ingress.local), remote: at_target(&ingress.remote), sticky: ingress.sticky }
 }
 
-/// Sockets that listen on one port of all these addresses, which the host need not have yet.
+/// Listens on the same port on all these addresses, which need not be assigned yet.
 fn listeners(own: &[IpAddr]) -> io::Result<Vec<TcpListener>> {
     let mut attempt = 0;
     loop {
@@ -178,7 +178,7 @@ fn listener(address: SocketAddr) -> io::Result<TcpListener> {
     let family = if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let opened = socket(family, SockType::Stream, flags, SockProtocol::Tcp)?;
-    // For both families: the bridge gets the address in the same reconcile, after this.
+    // Applies to both families. The bridge gets its address later in this reconciliation.
     setsockopt(&opened, sockopt::IpFreebind, &true)?;
     if address.is_ipv6() {
         setsockopt(&opened, sockopt::Ipv6V6Only, &true)?;
@@ -200,7 +200,7 @@ async fn accept(
         let (client, from) = match listener.accept().await {
             Ok(accepted) => accepted,
             Err(error) => {
-                tracing::debug!(%error, "a relay accepts no connection");
+                tracing::debug!(%error, "relay could not accept a connection");
                 tokio::time::sleep(RESPITE).await;
                 continue;
             }
@@ -208,14 +208,14 @@ async fn accept(
         let (netns, now) = (Arc::clone(&netns), backends.borrow().clone());
         tokio::spawn(async move {
             if let Err(error) = relay(client, from, &netns, &now).await {
-                tracing::debug!(client = %from, %error, "a relayed connection ended");
+                tracing::debug!(client = %from, %error, "relayed connection ended");
             }
             drop(permit);
         });
     }
 }
 
-/// Carries one connection until both sides have ended it.
+/// Relays one connection until both sides close it.
 async fn relay(mut client: TcpStream, from: SocketAddr, netns: &Arc<File>, backends: &Backends) -> io::Result<()> {
     let asked = original_destination(&client)?;
     let candidates = candidates(backends, from.ip(), rand::random());
@@ -229,7 +229,7 @@ async fn relay(mut client: TcpStream, from: SocketAddr, netns: &Arc<File>, backe
     Ok(())
 }
 
-/// Pure. Whom to try, in order: this host's tasks first, as everywhere.
+/// Pure. The backends to try, in order. Local tasks come first, as for other published ports.
 fn candidates(backends: &Backends, client: IpAddr, draw: u64) -> Vec<SocketAddr> {
     let first = if backends.sticky { seed(client) } else { draw };
     let turned = |all: &[SocketAddr]| {
@@ -265,14 +265,14 @@ async fn connect(netns: &Arc<File>, candidates: Vec<SocketAddr>) -> Option<TcpSt
         };
         match outcome {
             Ok(Ok(stream)) => return Some(stream),
-            Ok(Err(error)) => tracing::debug!(task = %candidate, %error, "a task does not accept a connection"),
-            Err(_elapsed) => tracing::debug!(task = %candidate, "a task does not accept a connection in time"),
+            Ok(Err(error)) => tracing::debug!(task = %candidate, %error, "could not connect to a task"),
+            Err(_elapsed) => tracing::debug!(task = %candidate, "timed out connecting to a task"),
         }
     }
     None
 }
 
-/// Where the client meant to connect to, before the host's table sent it here.
+/// The client's destination before the host's table redirected it.
 fn original_destination(client: &TcpStream) -> io::Result<SocketAddr> {
     let here = client.local_addr()?;
     let found = match here {
@@ -285,11 +285,11 @@ fn original_destination(client: &TcpStream) -> io::Result<SocketAddr> {
             SocketAddr::V6(SocketAddrV6::new(address, u16::from_be(found.sin6_port), 0, 0))
         }),
     };
-    // Who connects to the relay itself was not sent here.
+    // A direct connection to the relay has no original destination.
     Ok(found.unwrap_or(here))
 }
 
-/// Pure. The header that a connection to a task begins with.
+/// Pure. Encodes the PROXY header that starts a connection to a task.
 fn header(from: SocketAddr, to: SocketAddr) -> io::Result<Vec<u8>> {
     v2::Builder::with_addresses(v2::Version::Two | v2::Command::Proxy, v2::Protocol::Stream, (from, to)).build()
 }
@@ -299,7 +299,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_header_is_that_of_the_specification() {
+    fn header_matches_the_specification() {
         let made = header("192.0.2.7:40000".parse().unwrap(), "198.51.100.1:80".parse().unwrap()).unwrap();
         let mut expected = b"\r\n\r\n\0\r\nQUIT\n".to_vec();
         // Version 2 and PROXY, TCP over IPv4, 12 bytes follow.
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn this_hosts_tasks_come_first_and_a_sticky_client_stays() {
+    fn local_tasks_come_first_and_sticky_clients_stay() {
         let socket = |text: &str| text.parse::<SocketAddr>().unwrap();
         let backends = Backends {
             local: vec![socket("10.0.0.1:80"), socket("10.0.0.2:80")],

@@ -1,4 +1,4 @@
-//! Pure. The overlay networks of a host: one complete value, replaced at each change.
+//! Pure. A host's desired overlay networks: one complete value, replaced on each change.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -9,27 +9,25 @@ use serde::{Deserialize, Serialize};
 use crate::encryption::{PREFIX, PREFIX_LENGTH};
 use stack_oci::Protocol;
 
-/// The UDP port that hosts send each other the networks' packets to, unless configured otherwise. Not VXLAN's registered
-/// 4789, nor the 8472 of Linux's own default: a host that also runs Docker Swarm or a Kubernetes has those in use, and two
-/// owners of one port share the numbers of their networks.
+/// The default UDP port for overlay traffic between hosts. It avoids VXLAN's registered 4789 and Linux's default 8472:
+/// Docker Swarm or Kubernetes may use those on the same host, and users of one port share the VNI space.
 pub const DEFAULT_PORT: u16 = 4792;
 
-/// What a VXLAN header and those around it take of the MTU between hosts, in bytes: over IPv4.
+/// Bytes of the underlay MTU used by VXLAN and its outer headers, over IPv4.
 pub const OVERHEAD_IPV4: u32 = 50;
-/// The same over IPv6.
+/// The same overhead over IPv6.
 pub const OVERHEAD_IPV6: u32 = 70;
 
-/// The addresses that hosts have within tunnels.
+/// The prefix of the hosts' tunnel addresses.
 pub const TUNNELS: Ipv6Net = Ipv6Net::new_assert(PREFIX, PREFIX_LENGTH);
 
-/// How the overlay networks of one host are made. All hosts of a cluster have the same port.
+/// A host's overlay network configuration. The port must be the same on all hosts of a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct OverlayConfig {
-    /// Names of links start with this: 1 to 5 lower-case letters and digits.
+    /// Prefix of link names: 1 to 5 lower-case letters and digits.
     pub prefix: String,
-    /// The name of the nftables tables on the host and in containers, in the `inet` family. Nobody else may write into
-    /// them.
+    /// The name of the `inet` nftables tables on the host and in containers. No other program may write to them.
     pub table: String,
     /// The UDP port between hosts.
     pub port: u16,
@@ -41,31 +39,21 @@ impl Default for OverlayConfig {
     }
 }
 
-/// Why a configuration cannot be used.
+/// An invalid overlay configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverlayConfigError {
-    /// Link names could not be made of it.
+    /// Not usable in link names.
     #[error("overlay prefix `{prefix}`: expected 1 to 5 lower-case letters and digits, a letter first")]
-    Prefix {
-        /// The prefix.
-        prefix: String,
-    },
-    /// It is no name of a table.
+    Prefix { prefix: String },
     #[error("nftables table `{table}`: expected 1 to 32 lower-case letters, digits, `-` and `_`, a letter first")]
-    Table {
-        /// The table.
-        table: String,
-    },
-    /// It is no port, or there is none after it.
-    #[error("the port of the overlay networks is not from 1 to 65534: name one, the same on every host")]
+    Table { table: String },
+    /// The port is 0, or leaves no room for the next port.
+    #[error("the overlay network port must be from 1 to 65534, and the same on every host")]
     Port,
 }
 
 impl OverlayConfig {
-    /// Whether it can be used at all.
-    ///
-    /// # Errors
-    /// The first field that cannot.
+    /// Validates the configuration and reports the first invalid field.
     pub fn check(&self) -> Result<(), OverlayConfigError> {
         let starts_with_letter = |text: &str| text.starts_with(|first: char| first.is_ascii_lowercase());
         let plain = |character: char| character.is_ascii_lowercase() || character.is_ascii_digit();
@@ -82,15 +70,15 @@ impl OverlayConfig {
         Ok(())
     }
 
-    /// The UDP port of encrypted networks, within tunnels: nobody else's packets reach it. Were it that of the others, who
-    /// can send to a host could send to its encrypted networks.
+    /// The VXLAN port of encrypted networks, reachable only through tunnels. If it were shared with the other networks,
+    /// any machine that can reach a host could inject packets into its encrypted networks.
     #[must_use]
     pub const fn encrypted_port(&self) -> u16 {
         self.port.saturating_add(1)
     }
 }
 
-/// All overlay networks of this host: whole, replaced at each change.
+/// All overlay networks of this host, replaced as a whole on each change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Overlays {
@@ -98,7 +86,7 @@ pub struct Overlays {
     pub networks: BTreeMap<String, OverlayNetwork>,
 }
 
-/// One overlay network as this host is on it.
+/// This host's view of one overlay network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OverlayNetwork {
@@ -106,49 +94,49 @@ pub struct OverlayNetwork {
     pub name: String,
     /// The VXLAN network identifier: 24 bits, not 0, unique in the cluster.
     pub vni: u32,
-    /// Of the bridge and the containers' interfaces, in bytes: at most the MTU between hosts less [`OVERHEAD_IPV4`] or
-    /// [`OVERHEAD_IPV6`].
+    /// The MTU of the bridge and the containers' interfaces, in bytes: at most the underlay MTU minus [`OVERHEAD_IPV4`]
+    /// or [`OVERHEAD_IPV6`].
     pub mtu: u32,
-    /// No way out of it, and no published ports.
+    /// No external connectivity and no published ports.
     pub internal: bool,
-    /// Between hosts it is only by tunnels: `underlay` is `::`, and the other hosts are at addresses within tunnels.
+    /// Traffic between hosts only uses tunnels: `underlay` is `::`, and the other hosts have tunnel addresses.
     #[serde(default)]
     pub encrypted: bool,
-    /// Where other hosts reach this one. It may be translated on the way, and then no interface of the host has it.
+    /// The address at which other hosts reach this one. Behind NAT, no local interface has it.
     pub underlay: IpAddr,
-    /// This host's own addresses on the network with the subnets' lengths, at most one of each family: the bridge's, and
-    /// its containers' gateways. Every host has its own.
+    /// The bridge's addresses with prefix lengths, at most one per family. They are the local containers' gateways and
+    /// differ on every host.
     pub addresses: Vec<IpNet>,
-    /// Every address of the network that is on another host: tasks' and the hosts' own.
+    /// All of the network's addresses on other hosts, those of both tasks and bridges.
     pub neighbours: Vec<Neighbour>,
-    /// Balanced inside each local container's network namespace.
+    /// Load-balanced inside each local container's network namespace.
     pub services: Vec<VirtualService>,
-    /// Ports that every host publishes by way of this network.
+    /// Ports that every host publishes through this network.
     #[serde(default)]
     pub ingress: Vec<Ingress>,
 }
 
-/// An address of a network that is on another host.
+/// An address on another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Neighbour {
-    /// On the network.
+    /// The overlay address.
     pub address: IpAddr,
-    /// Of the interface that has it: see [`link_address`].
+    /// The interface's MAC address; see [`link_address`].
     pub mac: [u8; 6],
-    /// Where that host is, between hosts.
+    /// That host's underlay address.
     pub host: IpAddr,
 }
 
-/// A service with virtual addresses.
+/// A service with VIPs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct VirtualService {
-    /// Its virtual addresses on the network. Only an address of the same family is sent to from one.
+    /// The VIPs on the network. Each only maps to backends of the same family.
     pub addresses: Vec<IpAddr>,
-    /// Those that may be sent new connections now. With none, connections are refused at once.
+    /// The tasks that may receive new connections. If empty, connections are refused immediately.
     pub backends: Vec<IpAddr>,
-    /// Send one client, by its address, to the same backend as long as that is there.
+    /// Pins each client address to one backend for as long as that backend exists.
     #[serde(default)]
     pub sticky: bool,
 }
@@ -157,169 +145,104 @@ pub struct VirtualService {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Ingress {
-    /// Of the port.
     pub protocol: Protocol,
-    /// The host's only address that it is published on; `None`: all of them.
+    /// The host address it is published on. `None`: all addresses.
     #[serde(default)]
     pub host_ip: Option<IpAddr>,
-    /// On the host.
+    /// The port on the host.
     pub port: u16,
-    /// Of the tasks.
+    /// The port on the tasks.
     pub target: u16,
-    /// Tasks on this host that may be sent new connections: while there are any they get all, and see the client's address.
+    /// Local tasks that may receive new connections. If there are any, they get all connections and see the client's
+    /// address.
     pub local: Vec<IpAddr>,
-    /// Tasks on other hosts that may be sent new connections: they see this host's address on the network.
+    /// Remote tasks that may receive new connections. They see this host's overlay address as the source.
     pub remote: Vec<IpAddr>,
     /// As in [`VirtualService::sticky`].
     #[serde(default)]
     pub sticky: bool,
-    /// Connections begin with a header of the PROXY protocol, version 2, which says who asks: also tasks on other hosts know
-    /// then. They pass through this process. TCP only.
+    /// Connections are relayed through this process and start with a PROXY protocol v2 header, so that remote tasks
+    /// also learn the client's address. TCP only.
     #[serde(default)]
     pub proxy_protocol: bool,
 }
 
-/// An interface of a container on an overlay network.
+/// A container's interface on an overlay network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OverlayEndpoint {
-    /// The network's name.
     pub network: String,
-    /// The interface's name inside, such as `eth0`.
+    /// The name inside the container, such as `eth0`.
     pub interface: String,
-    /// Its addresses with the subnets' lengths, at most one of each family.
+    /// With prefix lengths, at most one per family.
     pub addresses: Vec<IpNet>,
     /// See [`link_address`].
     pub mac: [u8; 6],
-    /// Where default routes go, at most one of each family: this host's addresses on the network. None for an internal
-    /// network, or where another interface has them.
+    /// The default gateways, at most one per family: this host's addresses on the network. Empty for an internal
+    /// network, or if another interface has the default routes.
     #[serde(default)]
     pub gateways: Vec<IpAddr>,
 }
 
 impl OverlayEndpoint {
-    /// Its addresses without the subnets' lengths.
+    /// The addresses without prefix lengths.
     pub fn own_addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
         self.addresses.iter().map(IpNet::addr)
     }
 }
 
-/// Why the networks cannot be made as they are described.
+/// An invalid overlay network description.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("overlay network `{network}`: {reason}")]
 pub struct OverlayError {
-    /// Its name.
     pub network: String,
-    /// The reason, for people.
     pub reason: OverlayErrorReason,
 }
 
-/// What is wrong with a network's description.
+/// Why a network description is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OverlayErrorReason {
-    /// It stands under another name.
-    #[error("it stands under the name `{key}`")]
-    Name {
-        /// That name.
-        key: String,
-    },
-    /// The identifier.
-    #[error("its identifier {vni} is not from 1 to 16777215")]
-    Identifier {
-        /// The vni.
-        vni: u32,
-    },
-    /// The identifier is another network's.
-    #[error("its identifier {vni} is that of `{other}`")]
-    IdentifierTwice {
-        /// The identifier.
-        vni: u32,
-        /// The other network.
-        other: String,
-    },
-    /// The MTU.
-    #[error("an MTU of {mtu} bytes is not possible: expected {least} to 65535")]
+    /// The map key differs from the network's name.
+    #[error("it is stored under the name `{key}`")]
+    Name { key: String },
+    #[error("its VNI {vni} is outside the range 1 to 16777215")]
+    Identifier { vni: u32 },
+    #[error("its VNI {vni} is already used by `{other}`")]
+    IdentifierTwice { vni: u32, other: String },
+    #[error("invalid MTU of {mtu} bytes: expected {least} to 65535")]
     Mtu {
         /// In bytes.
         mtu: u32,
-        /// The least that the network's families of addresses allow.
+        /// The minimum for the network's address families.
         least: u32,
     },
-    /// This host's addresses.
-    #[error("this host needs one address on it, or one of each family, and has {count}")]
-    Addresses {
-        /// How many were given.
-        count: usize,
-    },
-    /// An address that the network does not have.
-    #[error("the address {address} is in none of its subnets")]
-    Foreign {
-        /// The address.
-        address: IpAddr,
-    },
-    /// An address at two places.
-    #[error("the address {address} is at two places")]
-    Twice {
-        /// The address.
-        address: IpAddr,
-    },
-    /// A link-layer address that no interface can have.
-    #[error("the address {address} has the link-layer address of a group")]
-    Group {
-        /// The address.
-        address: IpAddr,
-    },
-    /// Two hosts for one link-layer address.
-    #[error("the link-layer address of {address} is at two hosts")]
+    #[error("this host needs one address on it, or one per family, but has {count}")]
+    Addresses { count: usize },
+    #[error("the address {address} is outside its subnets")]
+    Foreign { address: IpAddr },
+    #[error("the address {address} is assigned twice")]
+    Twice { address: IpAddr },
+    #[error("the address {address} has a multicast MAC address")]
+    Group { address: IpAddr },
+    #[error("the MAC address of {address} is on two hosts")]
     LinkAddressTwice {
-        /// One of its addresses.
+        /// One of the interface's IP addresses.
         address: IpAddr,
     },
-    /// Addresses between hosts of different families.
-    #[error("{host} cannot be reached from {underlay}: the addresses between hosts must be of one family")]
-    Underlay {
-        /// The other host's.
-        host: IpAddr,
-        /// This host's.
-        underlay: IpAddr,
-    },
-    /// An encrypted network's host that is not at an address within tunnels.
-    #[error("{host} is no tunnel address: traffic to it would not be encrypted")]
-    Unprotected {
-        /// The other host's.
-        host: IpAddr,
-    },
-    /// A published port of an internal network.
+    #[error("{host} is unreachable from {underlay}: underlay addresses must be of the same family")]
+    Underlay { host: IpAddr, underlay: IpAddr },
+    #[error("{host} is not a tunnel address: traffic to it would not be encrypted")]
+    Unprotected { host: IpAddr },
     #[error("port {port}/{protocol} cannot be published: the network is internal")]
-    IngressOfInternal {
-        /// The port.
-        port: u16,
-        /// Its protocol.
-        protocol: Protocol,
-    },
-    /// A header that only a stream can begin with.
-    #[error("port {port}/{protocol} cannot have the PROXY protocol: it is for TCP")]
-    ProxyProtocol {
-        /// The port.
-        port: u16,
-        /// Its protocol.
-        protocol: Protocol,
-    },
-    /// Two tasks' ports under one.
+    IngressOfInternal { port: u16, protocol: Protocol },
+    #[error("port {port}/{protocol} cannot use the PROXY protocol, which requires TCP")]
+    ProxyProtocol { port: u16, protocol: Protocol },
     #[error("port {port}/{protocol} is published twice")]
-    IngressTwice {
-        /// The port.
-        port: u16,
-        /// Its protocol.
-        protocol: Protocol,
-    },
+    IngressTwice { port: u16, protocol: Protocol },
 }
 
 impl Overlays {
-    /// Whether they can be made.
-    ///
-    /// # Errors
-    /// The first network that cannot, and why.
+    /// Validates the networks and reports the first invalid one.
     pub fn check(&self) -> Result<(), OverlayError> {
         let mut identifiers: BTreeMap<u32, &str> = BTreeMap::new();
         let mut published = BTreeSet::new();
@@ -352,7 +275,7 @@ impl OverlayNetwork {
         if families.is_empty() || families.len() != self.addresses.len() {
             return Err(OverlayErrorReason::Addresses { count: self.addresses.len() });
         }
-        // What RFC 8200 and RFC 791 ask of a link.
+        // The minimum link MTUs from RFC 8200 and RFC 791.
         let least = if families.contains(&false) { 1280 } else { 576 };
         if !(least..=65535).contains(&self.mtu) {
             return Err(OverlayErrorReason::Mtu { mtu: self.mtu, least });
@@ -402,27 +325,27 @@ impl OverlayNetwork {
         Ok(())
     }
 
-    /// The subnet that has this address.
+    /// The subnet that contains this address.
     #[must_use]
     pub fn subnet_of(&self, address: IpAddr) -> Option<IpNet> {
         self.addresses.iter().map(IpNet::trunc).find(|subnet| subnet.contains(&address))
     }
 
-    /// Whether it has addresses of IPv6.
+    /// Whether the network has IPv6 addresses.
     #[must_use]
     pub fn has_ipv6(&self) -> bool {
         self.addresses.iter().any(|address| address.addr().is_ipv6())
     }
 }
 
-/// Whether an address is one that a host has within tunnels.
+/// Whether this is a host's tunnel address.
 fn is_within_tunnels(address: IpAddr) -> bool {
     matches!(address, IpAddr::V6(address) if TUNNELS.contains(&address))
 }
 
-/// The link-layer address of the interface that has these addresses: a function of its first IPv4 address or, without one,
-/// of its first IPv6 address. Every host answers for every other with it, so it never goes stale: an address that moves to
-/// another host keeps it.
+/// Derives an interface's MAC address from its first IPv4 address or, without one, its first IPv6 address. All hosts
+/// use this mapping for proxy ARP and NDP, so it never goes stale: an address keeps its MAC address when it moves to
+/// another host.
 #[must_use]
 pub fn link_address(addresses: impl IntoIterator<Item = IpAddr>) -> [u8; 6] {
     let mut ipv6: Option<Ipv6Addr> = None;
@@ -432,7 +355,7 @@ pub fn link_address(addresses: impl IntoIterator<Item = IpAddr>) -> [u8; 6] {
             IpAddr::V6(address) => ipv6 = ipv6.or(Some(address)),
         }
     }
-    // Locally administered, and apart from those of IPv4: 02:42 and then the last four bytes would meet them.
+    // Locally administered. The prefix 02:42 with the last four bytes would collide with those derived from IPv4.
     let [.., a, b, c, d, e] = ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED).octets();
     [0x06, a, b, c, d, e]
 }

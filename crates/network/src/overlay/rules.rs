@@ -1,10 +1,10 @@
-//! Pure. The host's table for overlay networks: traffic to and from the outside, and published ports.
+//! Pure. The host's nftables table for overlay networks: external traffic and published ports.
 //!
-//! - Between hosts: packets are accepted only from members of the network, and are not tracked.
-//! - Outgoing traffic has the host's address; internal networks have none. Incoming traffic is limited to answers and published
-//!   ports, so networks are separated.
-//! - A published port prefers tasks on this host, which see the client's address. Tasks on other hosts see this host's address,
-//!   so answers return here.
+//! - Underlay packets are accepted only from members of the network, and bypass conntrack.
+//! - Outgoing traffic is masqueraded; internal networks have none. Incoming traffic is limited to replies and published
+//!   ports, which isolates the networks.
+//! - A published port prefers local tasks, which see the client's address. Remote tasks see this host's address, so
+//!   replies return here.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -22,31 +22,30 @@ use crate::datagrams::DatagramServers;
 use crate::encryption::Slot;
 use stack_oci::Protocol;
 
-/// Begins the packets that check the VXLAN port of a host. They may come from any host: without the flag 0x08 in the first byte, a VXLAN
-/// device drops a packet (RFC 7348).
+/// Prefix of the packets that probe a host's VXLAN port. They are accepted from any host, since a VXLAN device drops
+/// packets without flag 0x08 in the first byte (RFC 7348).
 pub const PROBE_MAGIC: &[u8; 8] = b"stackdoc";
 const _: () = assert!(PROBE_MAGIC[0] & 0x08 == 0);
 
-/// The bridges.
 const BRIDGES: &str = "bridges";
 /// The bridges of internal networks.
 const INTERNAL: &str = "internal";
 /// The tunnels between hosts.
 const TUNNEL_LINKS: &str = "tunnels";
-/// Each bridge with itself.
+/// Pairs each bridge with itself, to match traffic within a network.
 const WITHIN: &str = "within";
 /// The other hosts, by family.
 const PEERS: [&str; 2] = ["peers4", "peers6"];
-/// Protocol and port to the chain for its number of tasks, by family.
+/// Maps protocol and port to the chain for its task count, by family.
 const PUBLISHED: [&str; 2] = ["published4", "published6"];
-/// Protocol, port and number to task, by family.
+/// Maps protocol, port and index to a task, by family.
 const TASKS: [&str; 2] = ["tasks4", "tasks6"];
-/// The tasks of published ports that are on this host, by family.
+/// The local tasks of published ports, by family.
 const LOCAL: [&str; 2] = ["local4", "local6"];
 
-/// Ports that are published on some addresses of the host alone.
+/// Ports that are published only on specific host addresses.
 const RESTRICTED: &str = "restricted";
-/// Those ports with these addresses, by family.
+/// The permitted address and port pairs of restricted ports, by family.
 const ALLOWED: [&str; 2] = ["allowed4", "allowed6"];
 
 const STICKY_CHAIN: &str = "sticky";
@@ -80,7 +79,7 @@ pub fn host_table(config: &OverlayConfig, overlays: &Overlays, lost: &Lost) -> O
     Some(Table { name: config.table.clone(), maps, chains, ..Table::default() })
 }
 
-/// Who answers datagrams at the published ports, as the host's table has it.
+/// The backends of the published UDP ports, matching the host's table.
 #[must_use]
 pub fn datagram_servers(overlays: &Overlays) -> DatagramServers {
     let mut servers = DatagramServers::default();
@@ -110,7 +109,7 @@ fn maps(
         let chosen = networks.iter().filter(|(_, network)| chosen(network));
         members(chosen.map(|(bridge, _)| vec![Part::Interface(bridge.clone()); times]).collect())
     };
-    // Those of encrypted networks come by tunnels.
+    // Peers of encrypted networks are reached through tunnels.
     let plain = overlays.networks.values().filter(|network| !network.encrypted);
     let peers: BTreeSet<IpAddr> =
         plain.flat_map(|network| &network.neighbours).map(|neighbour| neighbour.host).collect();
@@ -169,7 +168,7 @@ fn of_family(addresses: &[IpAddr], family: AddressFamily) -> BTreeSet<IpAddr> {
 }
 
 impl Ingress {
-    /// Who is sent what comes to the port in this family.
+    /// The backends of the port in this family.
     fn tasks(&self, family: AddressFamily) -> BTreeSet<IpAddr> {
         let local = of_family(&self.local, family);
         if local.is_empty() { of_family(&self.remote, family) } else { local }
@@ -238,8 +237,8 @@ fn arriving_rules(config: &OverlayConfig, networks: &[(String, &OverlayNetwork)]
     let tunnelled = || [vec![Condition::DestinationIsLocal], datagrams_to(config.port).into()].concat();
     let mut rules = Vec::new();
     if is_any_encrypted(networks) {
-        // By a tunnel comes who has proved who he is: to the encrypted networks, and to nothing else of this host. And what
-        // is for them or for an address within tunnels comes by a tunnel.
+        // Tunnel peers are authenticated, and may reach the encrypted networks but nothing else on this host.
+        // Conversely, packets for those networks or for a tunnel address must arrive through a tunnel.
         let protected = datagrams_to(config.encrypted_port());
         let within = Condition::Destination(TUNNELS.into());
         let by_tunnel = [vec![Condition::InputIn(TUNNEL_LINKS), within.clone()], protected.to_vec()].concat();
@@ -257,7 +256,7 @@ fn arriving_rules(config: &OverlayConfig, networks: &[(String, &OverlayNetwork)]
     }
     rules.push(rule([tunnelled(), vec![Condition::UdpPayloadStartsWith(PROBE_MAGIC[0])]].concat(), Action::Accept));
     rules.push(rule(tunnelled(), Action::Drop));
-    // Nothing on a network may speak to or as the loopback addresses of the host.
+    // Packets from a network must not have a loopback source or destination.
     if networks.iter().any(|(_, network)| !network.internal) {
         for loopback in [Condition::Destination(LOOPBACK), Condition::Source(LOOPBACK)] {
             rules.push(rule([Condition::InputIn(BRIDGES), loopback], Action::Drop));
@@ -270,7 +269,7 @@ fn leaving_rules(config: &OverlayConfig, networks: &[(String, &OverlayNetwork)])
     let tunnelled = [Condition::Protocol(Protocol::Udp.number()), Condition::Port(config.port)];
     let mut rules = vec![rule(tunnelled, Action::Untracked)];
     if is_any_encrypted(networks) {
-        // To an address within tunnels nothing goes by another way, whatever becomes of the tunnels.
+        // Packets to tunnel addresses must never leave through another interface, even if the tunnels are gone.
         let by_tunnel = [Condition::Destination(TUNNELS.into()), Condition::OutputIn(TUNNEL_LINKS)];
         rules.push(rule(by_tunnel.clone(), Action::Untracked));
         rules.push(rule(by_tunnel, Action::Accept));
@@ -295,7 +294,7 @@ fn masquerade_rules(networks: &[(String, &OverlayNetwork)]) -> Vec<Rule> {
     let mut rules = Vec::new();
     let mut masquerade = |conditions: Vec<Condition>| rules.push(rule(conditions, Action::Masquerade));
     for family in AddressFamily::BOTH {
-        // By a published port to another host: the answer must come back here to be translated.
+        // Published port to a remote task: the reply must return here for reverse NAT.
         masquerade(vec![
             Condition::OutputIn(BRIDGES),
             Condition::DestinationTranslated,
@@ -304,16 +303,16 @@ fn masquerade_rules(networks: &[(String, &OverlayNetwork)]) -> Vec<Rule> {
     }
     for (bridge, network) in networks.iter().filter(|(_, network)| !network.internal) {
         for subnet in network.addresses.iter().map(IpNet::trunc) {
-            // To the world.
+            // Outbound traffic.
             masquerade(vec![Condition::Source(subnet), Condition::OutputNot(bridge.clone())]);
-            // By a published port to a task of the same network on this host, perhaps to itself.
+            // Published port to a local task on the same network, possibly the sender (hairpin).
             masquerade(vec![
                 Condition::Output(bridge.clone()),
                 Condition::Source(subnet),
                 Condition::DestinationTranslated,
             ]);
         }
-        // From the host by 127.0.0.1.
+        // From the host via 127.0.0.1.
         masquerade(vec![Condition::Output(bridge.clone()), Condition::Source(LOOPBACK)]);
     }
     rules
@@ -327,7 +326,7 @@ fn forward_rules() -> Vec<Rule> {
         rule([Condition::OutputIn(INTERNAL)], Action::Drop),
         rule([Condition::Established], Action::Accept),
         rule([Condition::DestinationTranslated], Action::Accept),
-        // What is left and goes to a container comes from another network or from outside past its published ports.
+        // Any other traffic to a container comes from another network or bypasses the published ports.
         rule([Condition::OutputIn(BRIDGES)], Action::Drop),
     ]);
     rules

@@ -1,4 +1,4 @@
-//! Pure. The table in a container's namespace: virtual addresses of services.
+//! Pure. The nftables table in a container's namespace, which implements service VIPs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::hash::Hasher;
@@ -12,15 +12,15 @@ use super::lost::{self, Lost};
 use super::request::{Overlays, VirtualService};
 use stack_oci::Protocol;
 
-/// A service with affinity has so many numbers, each of which belongs to a backend: a backend that comes or goes moves
-/// about its own share of the clients and no more.
+/// Number of hash slots of a sticky service. Each slot maps to a backend, so adding or removing a backend only moves
+/// about its share of the clients.
 pub const STICKY_SLOTS: u32 = 64;
 
-/// Virtual address to the chain for its number of backends, by family.
+/// Maps a VIP to the chain for its backend count, by family.
 const SERVICES: [&str; 2] = ["services4", "services6"];
-/// Virtual address and number to backend, by family.
+/// Maps a VIP and an index to a backend, by family.
 const BACKENDS: [&str; 2] = ["backends4", "backends6"];
-/// Virtual addresses without a backend, by family.
+/// VIPs without backends, by family.
 const REFUSED: [&str; 2] = ["refused4", "refused6"];
 
 const STICKY_CHAIN: &str = "sticky";
@@ -52,7 +52,7 @@ impl Built {
     fn add(&mut self, service: &VirtualService) {
         for &address in &service.addresses {
             let family = AddressFamily::of(address);
-            // In one order on every host, and each once.
+            // Sort and deduplicate, so that every host has the same order.
             let backends: BTreeSet<IpAddr> =
                 service.backends.iter().copied().filter(|backend| AddressFamily::of(*backend) == family).collect();
             let backends: Vec<IpAddr> = backends.into_iter().collect();
@@ -134,7 +134,7 @@ fn translate_rules(count: u32, choice: Choice) -> Vec<Rule> {
         .into()
 }
 
-/// Only what begins a connection is refused: one that was there before the last backend went may go on.
+/// Rejects only new connections. Those established before the last backend left may continue.
 fn refuse_rules(family: AddressFamily) -> [Rule; 2] {
     let conditions = vec![Condition::New, Condition::DestinationIn(family, REFUSED[family as usize])];
     let mut tcp = conditions.clone();
@@ -142,12 +142,12 @@ fn refuse_rules(family: AddressFamily) -> [Rule; 2] {
     [Rule { conditions: tcp, action: Action::Reset }, Rule { conditions, action: Action::Refuse }]
 }
 
-/// The backend that a slot belongs to: the one with the highest mix of both. So each slot's choice is apart from all others.
+/// Picks a slot's backend by rendezvous hashing, so slots are independent of each other.
 pub(super) fn sticky_backend(slot: u32, backends: &[IpAddr]) -> Option<IpAddr> {
     backends.iter().copied().max_by_key(|backend| (mix(slot, *backend), *backend))
 }
 
-/// FNV-1a with a final shuffle: the same on every host and in every version of this program.
+/// FNV-1a with a final mixing step. Stable across hosts and versions.
 fn mix(slot: u32, backend: IpAddr) -> u64 {
     let mut hasher = Fnv(0xcbf2_9ce4_8422_2325);
     hasher.write(&slot.to_be_bytes());
@@ -174,25 +174,24 @@ impl Hasher for Fnv {
     }
 }
 
-/// Which datagrams' connections in a container's namespace must be forgotten when its table changes: a client may keep its socket.
-/// A TCP connection goes on, to be drained.
+/// The UDP conntrack entries to delete in a container's namespace when its table changes, since a client may keep its
+/// socket. TCP connections are left to drain.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Forgotten {
-    /// Pairs of a virtual address and a backend that is not among its backends any more.
+    /// Pairs of a VIP and a backend that was removed from it.
     pub moved: BTreeSet<(IpAddr, IpAddr)>,
-    /// Virtual addresses that were not served before: what was sent there by then was not translated, and is remembered so.
+    /// New VIPs. Earlier packets to them created conntrack entries without NAT.
     pub served: BTreeSet<IpAddr>,
 }
 
 impl Forgotten {
-    /// Nothing at all.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.moved.is_empty() && self.served.is_empty()
     }
 }
 
-/// What must be forgotten when one table takes the place of another.
+/// The conntrack entries to delete when `want` replaces `have`.
 #[must_use]
 pub fn forgotten(have: &Table, want: &Table) -> Forgotten {
     let mut forgotten = Forgotten::default();
@@ -205,7 +204,7 @@ pub fn forgotten(have: &Table, want: &Table) -> Forgotten {
         else {
             continue;
         };
-        // What was refused is not remembered.
+        // Rejected packets leave no conntrack entry.
         let was_known = |key: &Key| had.elements.contains_key(key) || refused.elements.contains_key(key);
         let new = has.elements.keys().filter(|key| !was_known(key));
         forgotten.served.extend(new.filter_map(|key| address(key.first()?)));

@@ -8,17 +8,17 @@ use ipnet::IpNet;
 use super::names;
 use super::request::{OverlayConfig, OverlayEndpoint, OverlayNetwork, Overlays, link_address};
 
-/// Of an interface.
+/// A MAC address.
 pub type LinkAddress = [u8; 6];
 
-/// What the kernel has, by the networks' identifiers. The rules of nftables are apart: see `rules`.
+/// The kernel's links for overlay networks. For nftables rules, see `rules`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct KernelState {
     /// Bridges, by name.
     pub bridges: BTreeMap<String, Bridge>,
     /// VXLAN devices, by name.
     pub tunnels: BTreeMap<String, Tunnel>,
-    /// The host's ends of the containers' links, by name.
+    /// The containers' host-side veths, by name.
     pub ports: BTreeMap<String, Port>,
 }
 
@@ -27,92 +27,85 @@ pub struct KernelState {
 pub struct Bridge {
     /// In bytes.
     pub mtu: u32,
-    /// Its own.
     pub mac: LinkAddress,
-    /// Whether it is set up.
     pub up: bool,
-    /// Its addresses: the gateways of the containers.
+    /// The containers' gateways.
     pub addresses: BTreeSet<IpNet>,
 }
 
-/// The VXLAN device of a network: a port of its bridge.
+/// A network's VXLAN device, a port of its bridge.
 ///
-/// It learns nothing and has no default destination, so what is not in `forwarding` is dropped: there is no flooding. It
-/// answers what its neighbours are asked for, so no question leaves the host.
+/// It has no learning and no default destination, so frames that match nothing in `forwarding` are dropped rather than
+/// flooded. It proxies ARP and NDP for its neighbours, so those requests never leave the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tunnel {
-    /// The network's identifier.
     pub vni: u32,
-    /// The host's own: what it sends comes from there.
+    /// The source address of outgoing packets.
     pub local: IpAddr,
     /// The UDP port.
     pub port: u16,
     /// In bytes.
     pub mtu: u32,
-    /// Whether it learns where addresses are.
+    /// Whether MAC learning is enabled.
     pub learning: bool,
-    /// Whether it answers for its neighbours.
+    /// Whether it proxies ARP and NDP for its neighbours.
     pub proxy: bool,
-    /// Whether it is set up.
     pub up: bool,
-    /// The bridge that it is a port of.
+    /// The bridge that it is attached to.
     pub bridge: Option<String>,
-    /// As a port of that bridge.
     pub flags: PortFlags,
-    /// Where interfaces are: each link-layer address and its host.
+    /// The FDB: maps each MAC address to its host.
     pub forwarding: BTreeMap<LinkAddress, IpAddr>,
-    /// Who has an address: what it answers.
+    /// The neighbour table, used for proxy replies.
     pub neighbours: BTreeMap<IpAddr, LinkAddress>,
 }
 
-/// The host's end of a container's link: a port of a bridge.
+/// A container's host-side veth, a port of a bridge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Port {
     /// In bytes.
     pub mtu: u32,
-    /// Whether it is set up.
     pub up: bool,
-    /// The bridge that it is a port of.
+    /// The bridge that it is attached to.
     pub bridge: Option<String>,
-    /// As a port of that bridge.
     pub flags: PortFlags,
-    /// The link-layer addresses behind it.
+    /// The MAC addresses in the bridge's FDB for this port.
     pub forwarding: BTreeSet<LinkAddress>,
 }
 
-/// How a bridge treats a port.
+/// Bridge port flags.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct PortFlags {
-    /// Whether addresses are learned from what comes in.
+    /// Whether source addresses of incoming frames are learned.
     pub learning: bool,
-    /// Whether frames for unknown addresses go out.
+    /// Whether frames for unknown addresses are flooded to this port.
     pub unicast_flood: bool,
-    /// Whether a frame may go back to where it came from.
+    /// Whether a frame may leave through the port it came from.
     pub hairpin: bool,
 }
 
 impl PortFlags {
-    /// Of a tunnel: what no local port has is on another host or nowhere, which the tunnel knows.
+    /// For a VXLAN device: it receives all frames that match no local port, and forwards or drops them.
     pub const TUNNEL: Self = Self { learning: false, unicast_flood: true, hairpin: false };
-    /// Of a container: it gets what is for it, and cannot pretend to be another. With bridge-nf-call-iptables a container
-    /// that reaches itself by a published port is sent back on the port that it came from.
+    /// For a container: it only receives its own frames and cannot take over another's MAC address. With
+    /// bridge-nf-call-iptables, reaching its own published port needs hairpin mode.
     pub const CONTAINER: Self = Self { learning: false, unicast_flood: false, hairpin: true };
 }
 
-/// The link-layer address of a network's bridge on this host.
+/// The MAC address of a network's bridge on this host.
 #[must_use]
 pub fn bridge_address(network: &OverlayNetwork) -> LinkAddress {
     link_address(network.addresses.iter().map(IpNet::addr))
 }
 
-/// The name of the host's end of a container's link.
+/// The name of a container's host-side veth.
 #[must_use]
 pub fn port_name(config: &OverlayConfig, network: &OverlayNetwork, endpoint: &OverlayEndpoint) -> String {
     names::port(&config.prefix, network.vni, endpoint.addresses.iter().map(IpNet::addr))
 }
 
-/// What the kernel should have for these networks and these interfaces of local containers. `own`: the host's own addresses, by
-/// those that other hosts reach it by, where the two are not the same.
+/// The desired kernel state for these networks and local endpoints. `own` maps the host's advertised addresses to its
+/// local ones where they differ.
 #[must_use]
 pub fn kernel_state<'a>(
     config: &OverlayConfig,

@@ -1,4 +1,4 @@
-//! Tests of the pure parts together.
+//! Combined tests of the pure modules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -32,7 +32,7 @@ fn neighbours(addresses: &[IpAddr], host: IpAddr) -> impl Iterator<Item = Neighb
     addresses.iter().map(move |&address| Neighbour { address, mac, host })
 }
 
-/// A network of both families with two other hosts, a balanced, a sticky and an empty service.
+/// A dual-stack network with two other hosts and three services: balanced, sticky and empty.
 fn front() -> OverlayNetwork {
     let [other, third] = [ip("192.0.2.2"), ip("192.0.2.3")];
     OverlayNetwork {
@@ -135,7 +135,7 @@ fn the_table_of_a_host() {
     assert_eq!(host_table(&OverlayConfig::default(), &overlays([]), &Lost::default()), None);
 }
 
-/// `back` by tunnels.
+/// `back` with encryption.
 fn sealed() -> OverlayNetwork {
     let host = IpAddr::V6(PublicKey::from_bytes([7; 32]).address());
     OverlayNetwork {
@@ -163,7 +163,7 @@ fn what_is_encrypted_passes_by_tunnels_alone() {
     let peers: Vec<_> = table.map("peers6").unwrap().elements.keys().collect();
     assert!(peers.is_empty(), "by the port of the others nothing of it is taken: {peers:?}");
     insta::assert_snapshot!(table);
-    // A host that is not within tunnels would be sent it in the clear.
+    // Traffic to a host without a tunnel address would be unencrypted.
     let mut wrong = sealed();
     wrong.neighbours[0].host = ip("2001:db8::2");
     let error = overlays([wrong]).check().unwrap_err();
@@ -181,7 +181,7 @@ fn the_table_of_a_container() {
 }
 
 #[test]
-fn one_neighbour_more_costs_two_requests_and_one_backend_less_a_few_elements() {
+fn neighbour_and_backend_changes_are_incremental() {
     let config = OverlayConfig::default();
     let before = overlays([front(), back()]);
     let mut after = before.clone();
@@ -200,11 +200,11 @@ fn one_neighbour_more_costs_two_requests_and_one_backend_less_a_few_elements() {
     assert_eq!(forgotten.moved, [(ip("10.0.1.5"), ip("10.0.1.11"))].into());
     assert_eq!(forgotten.served, BTreeSet::new());
     let changes = table_difference(&before, &after).unwrap();
-    // The backend goes, and the address leads to a chain for one fewer.
+    // The backend is removed, and the VIP maps to the chain for one backend fewer.
     assert_eq!(elements(&changes), 1 + 2, "{changes:?}");
 }
 
-/// How many elements these changes name.
+/// The number of elements in these changes.
 fn elements(changes: &[Change<'_>]) -> usize {
     let count = |change: &Change<'_>| match change {
         Change::RemoveElements(_, elements) | Change::AddElements(_, elements) => elements.len(),
@@ -214,11 +214,11 @@ fn elements(changes: &[Change<'_>]) -> usize {
 }
 
 #[test]
-fn what_was_sent_to_a_service_before_it_was_known_is_sent_anew() {
+fn flows_to_a_new_service_are_reset() {
     let before = overlays([front()]);
     let mut after = before.clone();
     let services = &mut after.networks.get_mut("shop_front").unwrap().services;
-    // What was sent to one without a backend was refused, and is not remembered.
+    // Packets to a service without backends were rejected, so they left no conntrack entry.
     services[1].backends.push(ip("10.0.1.11"));
     services.push(VirtualService { addresses: vec![ip("10.0.1.7")], backends: vec![ip("10.0.1.11")], sticky: false });
     let [before, after] =
@@ -228,7 +228,7 @@ fn what_was_sent_to_a_service_before_it_was_known_is_sent_anew() {
 }
 
 #[test]
-fn a_sticky_service_moves_the_share_of_the_backend_that_goes_and_no_more() {
+fn removing_a_sticky_backend_moves_only_its_share() {
     let backends: Vec<IpAddr> = (10..20).map(|last| IpAddr::V4(Ipv4Addr::new(10, 0, 1, last))).collect();
     let slots = |backends: &[IpAddr]| -> Vec<IpAddr> {
         let mut network = front();
@@ -252,7 +252,7 @@ fn a_sticky_service_moves_the_share_of_the_backend_that_goes_and_no_more() {
 }
 
 #[test]
-fn a_value_that_makes_no_sense_is_refused_with_the_place() {
+fn invalid_networks_are_rejected_with_their_name() {
     let reason = |change: &dyn Fn(&mut OverlayNetwork)| {
         let mut network = front();
         change(&mut network);
@@ -282,7 +282,7 @@ fn a_value_that_makes_no_sense_is_refused_with_the_place() {
     assert_eq!(port, Ok(()), "another protocol");
 }
 
-/// A network of chance: tasks and services on up to four hosts.
+/// A random network with tasks and services on up to four hosts.
 fn any_network(number: u8) -> impl Strategy<Value = OverlayNetwork> {
     let tasks = prop::collection::btree_map(10u8..60, (1u8..5, any::<bool>()), 0..12);
     let services =
@@ -332,7 +332,7 @@ fn any_overlays() -> impl Strategy<Value = Overlays> {
     (network(0), network(1), network(2)).prop_map(|(one, two, three)| overlays([one, two, three].into_iter().flatten()))
 }
 
-/// What a kernel would have after these steps, which each must be possible.
+/// Simulates the steps on a kernel state, asserting that each is valid.
 fn done(mut state: KernelState, steps: &[Step], want: &KernelState) -> KernelState {
     for step in steps {
         match step.clone() {
@@ -343,7 +343,7 @@ fn done(mut state: KernelState, steps: &[Step], want: &KernelState) -> KernelSta
                     tunnel.bridge = None;
                 }
             }
-            // What is made is made as it should be; its parts come by the other steps.
+            // Create the link with its desired attributes. Other steps add its addresses and entries.
             Step::MakeBridge { link, .. } => {
                 let mut made = want.bridges[&link].clone();
                 (made.up, made.addresses) = (false, BTreeSet::new());
@@ -424,7 +424,7 @@ fn done(mut state: KernelState, steps: &[Step], want: &KernelState) -> KernelSta
     state
 }
 
-/// A table after these changes, none of which leaves an element that leads nowhere.
+/// Applies the changes to a table, asserting that none leaves a dangling element.
 fn changed(have: &Table, changes: &[Change<'_>]) -> Table {
     let mut table = have.clone();
     for change in changes {
@@ -464,9 +464,9 @@ fn sorted(mut table: Table) -> Table {
 }
 
 proptest! {
-    /// Whatever a host has, the steps lead to what it should have, and then there are none.
+    /// From any state, the steps reach the desired state, and a second diff is empty.
     #[test]
-    fn steps_lead_to_what_is_wanted(before in any_overlays(), after in any_overlays()) {
+    fn steps_reach_the_desired_state(before in any_overlays(), after in any_overlays()) {
         prop_assert_eq!(after.check(), Ok(()));
         let config = OverlayConfig::default();
         let [have, want] = [before, after].map(|value| kernel_state(&config, &value, &BTreeMap::new(), []));
@@ -476,9 +476,9 @@ proptest! {
         prop_assert_eq!(difference(&want, &want, true), Vec::new());
     }
 
-    /// Every neighbour has one entry of each kind, and nothing else has any.
+    /// Every neighbour has exactly one entry of each kind, and there are no other entries.
     #[test]
-    fn each_neighbour_is_answered_for_and_forwarded_to_once(value in any_overlays()) {
+    fn each_neighbour_has_one_fdb_and_one_neighbour_entry(value in any_overlays()) {
         let state = kernel_state(&OverlayConfig::default(), &value, &BTreeMap::new(), []);
         for (network, tunnel) in value.networks.values().zip(state.tunnels.values()) {
             prop_assert_eq!(network.vni, tunnel.vni);
@@ -492,7 +492,8 @@ proptest! {
         }
     }
 
-    /// A network changes nothing of another: neither links nor the tables of containers that are on the other alone.
+    /// Adding a network affects neither another network's links nor the tables of containers that are only on the
+    /// other.
     #[test]
     fn two_networks_share_nothing(one in any_network(0), two in any_network(1)) {
         let config = OverlayConfig::default();
@@ -506,7 +507,7 @@ proptest! {
         prop_assert_eq!(table, service_table("t", &overlays([one, two]), &Lost::default(), &on(&["net0"])));
     }
 
-    /// Each service of the network has each of its backends, or is refused, and the changes of the table lead there.
+    /// Every service maps to all its backends or is rejected, and the table diff produces that state.
     #[test]
     fn every_service_is_balanced_or_refused(before in any_network(0), after in any_network(0)) {
         let [have, want] = [&before, &after].map(|value| service_table("t", &overlays([value.clone()]), &Lost::default(), &on(&["net0"])));
@@ -555,7 +556,7 @@ proptest! {
         }
     }
 
-    /// The host's table differs from one value to the next by changes that can be done.
+    /// The diff between any two host tables can be applied.
     #[test]
     fn the_hosts_table_changes_in_place(before in any_overlays(), after in any_overlays()) {
         let config = OverlayConfig::default();
@@ -565,9 +566,9 @@ proptest! {
         }
     }
 
-    /// Addresses have their own link-layer address each, and that of a unicast interface.
+    /// Each IP address maps to a distinct unicast MAC address.
     #[test]
-    fn link_addresses_are_unicast_and_apart(one in any::<u32>(), other in any::<u32>(), last in any::<u64>()) {
+    fn mac_addresses_are_unicast_and_distinct(one in any::<u32>(), other in any::<u32>(), last in any::<u64>()) {
         let [a, b] = [one, other].map(|bits| link_address([IpAddr::V4(bits.into())]));
         prop_assert_eq!(one == other, a == b);
         prop_assert_eq!(a[0] & 1, 0);
@@ -578,7 +579,7 @@ proptest! {
 }
 
 #[test]
-fn packets_come_from_the_hosts_own_address_where_others_reach_it_by_another() {
+fn host_behind_nat_sends_from_its_local_address() {
     let value = overlays([front(), sealed()]);
     let own = BTreeMap::from([(ip("192.0.2.1"), ip("10.9.0.1"))]);
     let state = kernel_state(&OverlayConfig::default(), &value, &own, []);

@@ -32,7 +32,7 @@ fn address6(attachment: &Attachment) -> IpAddr {
 }
 
 #[test]
-fn a_published_port_answers_over_ipv6_from_everywhere() {
+fn published_port_is_reachable_over_ipv6_from_everywhere() {
     on_a_host(async |host, outside| {
         link6(&host, &outside).await;
         for filtered in [true, false] {
@@ -50,13 +50,13 @@ fn a_published_port_answers_over_ipv6_from_everywhere() {
             assert_eq!(near.ask(address6(&at_web), 80).unwrap(), ("web".into(), address6(&at_near).to_string()));
             assert_eq!(host.ask(address6(&at_web), 80).unwrap().0, "web");
             assert!(far.is_refused(address6(&at_web), 80), "networks are apart");
-            // From outside, seen as who it is; and over IPv4 as before.
+            // From outside, with the source address preserved. IPv4 still works.
             assert_eq!(outside.ask(HOST6.into(), 8080).unwrap(), ("web".into(), OUTSIDE6.to_string()));
             assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "web");
             for place in [HOST6.into(), gateway, Ipv4Addr::LOCALHOST.into()] {
                 assert_eq!(host.ask(place, 8080).unwrap().0, "web", "from the host by {place}");
             }
-            // The host's own loopback by a relay, which is the host to whom it asks.
+            // From the host's loopback through a relay, so the server sees the host's address.
             let by_loopback = host.ask(Ipv6Addr::LOCALHOST.into(), 8080).unwrap();
             assert_eq!(by_loopback, ("web".into(), gateway.to_string()));
             for (name, machine) in [("near", &near), ("far", &far), ("web", &web)] {
@@ -64,18 +64,18 @@ fn a_published_port_answers_over_ipv6_from_everywhere() {
                     assert_eq!(machine.ask(place, 8080).unwrap().0, "web", "from {name} by {place}");
                 }
             }
-            // The world sees the host, not the container.
+            // External servers see the host's address, not the container's.
             let service = if filtered { 8001 } else { 8002 };
             outside.serve6("world", service);
             assert_eq!(near.ask(OUTSIDE6.into(), service).unwrap(), ("world".into(), HOST6.to_string()));
-            // Whoever routes to the containers does not come in past the published ports.
+            // A route to the containers does not bypass the published ports.
             let connection = Rtnetlink::open_in(&outside.netns).unwrap();
             let net = made.ipv6.unwrap().net;
             connection.add_route(&Route::to(Ipv6Net::new_assert(net.network(), net.prefix_len())).by(HOST6)).unwrap();
             assert!(outside.is_refused(address6(&at_web), 80));
             networks.detach("web").await.unwrap();
             assert!(outside.is_refused(HOST6.into(), 8080));
-            // Refused at once, so that a program that tries `localhost` goes on to 127.0.0.1.
+            // Refused immediately, so that a client of `localhost` falls back to 127.0.0.1.
             let refusal = host.ask(Ipv6Addr::LOCALHOST.into(), 8080).unwrap_err();
             assert_eq!(refusal.kind(), std::io::ErrorKind::ConnectionRefused);
             networks.remove_all().await.unwrap();
@@ -84,7 +84,7 @@ fn a_published_port_answers_over_ipv6_from_everywhere() {
 }
 
 #[test]
-fn ports_at_one_ipv6_address_and_where_there_is_no_ipv6() {
+fn ports_on_one_ipv6_address_and_without_ipv6() {
     on_a_host(async |host, outside| {
         link6(&host, &outside).await;
         let root = tempfile::tempdir().unwrap();
@@ -92,7 +92,7 @@ fn ports_at_one_ipv6_address_and_where_there_is_no_ipv6() {
         networks.make_network("front", &with_ipv6()).await.unwrap();
         networks.create_network("plain").await.unwrap();
         let at = |text: &str, number| PortBinding { host_ip: Some(text.parse().unwrap()), ..port(number, false) };
-        // While the kernel looks for duplicates of the bridge's own address, it asks for no neighbour there.
+        // The kernel sends no neighbour solicitations on a bridge during duplicate address detection.
         assert_eq!(std::fs::read_to_string("/proc/sys/net/ipv6/conf/stack0/accept_dad").unwrap().trim(), "0");
         let own = HOST6.to_string();
         let (_web, got) = container(&networks, "web", &["front"], &[at("::", 8080), at(&own, 8081)]).await;
@@ -109,7 +109,7 @@ fn ports_at_one_ipv6_address_and_where_there_is_no_ipv6() {
         assert!(refusal.to_string().starts_with(&expected), "{refusal}");
         let over_sctp = PortBinding { protocol: Protocol::Sctp, ..at("::1", 9) };
         let refusal = networks.attach("x", &machine.netns, &request(&["front"], &[over_sctp])).await.unwrap_err();
-        assert!(refusal.to_string().contains("publish at 127.0.0.1"), "{refusal}");
+        assert!(refusal.to_string().contains("publish on 127.0.0.1"), "{refusal}");
         let refusal = networks.attach("x", &machine.netns, &request(&["plain"], &[at("::", 9000)])).await.unwrap_err();
         assert!(refusal.to_string().contains("needs a network with IPv6"), "{refusal}");
         let mut fixed = request(&["plain"], &[]);
@@ -121,7 +121,7 @@ fn ports_at_one_ipv6_address_and_where_there_is_no_ipv6() {
 }
 
 #[test]
-fn a_network_without_ipv4_gives_ipv6_alone_and_its_ports_answer() {
+fn ipv6_only_network_serves_published_ports() {
     on_a_host(async |host, outside| {
         link6(&host, &outside).await;
         for filtered in [true, false] {
@@ -135,7 +135,7 @@ fn a_network_without_ipv4_gives_ipv6_alone_and_its_ports_answer() {
             let (near, at_near) = container(&all, "near", &["six"], &[]).await;
             assert_eq!(at_web.endpoints[0].addresses().count(), 1);
             assert_ne!(at_web.endpoints[0].mac, at_near.endpoints[0].mac);
-            // No IPv4 inside, but for the loopback of its own.
+            // The container has no IPv4 except on loopback.
             let connection = Rtnetlink::open_in(&web.netns).unwrap();
             let routes = connection.routes().unwrap();
             let is_ipv4 = |route: &Route| route.to.addr().is_ipv4() && !route.to.addr().is_loopback();
@@ -144,7 +144,7 @@ fn a_network_without_ipv4_gives_ipv6_alone_and_its_ports_answer() {
             let service = if filtered { 8001 } else { 8002 };
             outside.serve6("world", service);
             assert_eq!(web.ask(OUTSIDE6.into(), service).unwrap(), ("world".into(), HOST6.to_string()));
-            // Its port is reached over IPv6 from everywhere, and over IPv4 from the host's loopback alone.
+            // The port is reachable over IPv6 from everywhere, and over IPv4 only from the host's loopback.
             assert_eq!(outside.ask(HOST6.into(), 8080).unwrap(), ("web".into(), OUTSIDE6.to_string()));
             for place in [HOST6.into(), Ipv6Addr::LOCALHOST.into(), IpAddr::from(Ipv4Addr::LOCALHOST)] {
                 assert_eq!(host.ask(place, 8080).unwrap().0, "web", "{place}");
@@ -160,7 +160,7 @@ fn a_network_without_ipv4_gives_ipv6_alone_and_its_ports_answer() {
             let at_any = PortBinding { host_ip: Some(Ipv4Addr::UNSPECIFIED.into()), ..port(9000, false) };
             let refusal = all.attach("x", &machine.netns, &request(&["six"], &[at_any])).await.unwrap_err();
             assert!(refusal.to_string().contains("a container without IPv4"), "{refusal}");
-            // An engine that starts anew reads what it wrote, and the relay is there again.
+            // A restarted engine loads its records and restarts the relay.
             drop(all);
             let all = networks(root.path()).await;
             all.adopt(&["web".to_owned(), "near".to_owned()]).await.unwrap();
@@ -168,7 +168,7 @@ fn a_network_without_ipv4_gives_ipv6_alone_and_its_ports_answer() {
             for place in [Ipv6Addr::LOCALHOST.into(), IpAddr::from(Ipv4Addr::LOCALHOST)] {
                 assert_eq!(host.ask(place, 8080).unwrap().0, "web", "{place}");
             }
-            // Beside a network with IPv4 each family leads by its own.
+            // With an additional IPv4 network, each family has its own default route.
             all.create_network("four").await.unwrap();
             let wanted = NetworkEndpoint { name: "four".to_owned(), ..NetworkEndpoint::default() };
             let four = all.connect("web", &web.netns, &wanted).await.unwrap();
@@ -186,7 +186,7 @@ fn a_network_without_ipv4_gives_ipv6_alone_and_its_ports_answer() {
 }
 
 #[test]
-fn the_hosts_loopback_reaches_published_ports_of_both_protocols_and_nobody_else_does() {
+fn loopback_ports_are_reachable_only_from_the_host() {
     on_a_host(async |host, outside| {
         link6(&host, &outside).await;
         let root = tempfile::tempdir().unwrap();
@@ -202,7 +202,7 @@ fn the_hosts_loopback_reaches_published_ports_of_both_protocols_and_nobody_else_
         let ports = [port(8080, false), datagrams, own(9000, Protocol::Tcp)];
         let (web, _) = container(&all, "web", &["front"], &ports).await;
         web.serve_udp6("web", 80);
-        // To a container that has only IPv4, too.
+        // This also works for an IPv4-only container.
         let (old, _) = crate::machines::container(&all, "old", &["plain"], &[own(9001, Protocol::Tcp)]).await;
         let loopback = IpAddr::V6(Ipv6Addr::LOCALHOST);
         for (number, name) in [(8080, "web"), (9000, "web"), (9001, "old")] {
@@ -215,14 +215,14 @@ fn the_hosts_loopback_reaches_published_ports_of_both_protocols_and_nobody_else_
         for socket in sockets.iter().chain(&sockets) {
             assert_eq!(ask_udp(socket, loopback, 5353).unwrap().0, "web");
         }
-        // The next engine's relays are at other ports, and who asks from the same port as before is answered all the same.
+        // After a restart the relays use other ports, but a client with the same source port still gets responses.
         drop(all);
         let all = networks(root.path()).await;
         all.adopt(&["web".to_owned(), "old".to_owned()]).await.unwrap();
         for socket in &sockets {
             assert_eq!(ask_udp(socket, loopback, 5353).unwrap().0, "web");
         }
-        // One side may end before the other.
+        // Half-close works.
         let (_, mut stream) = host.open(loopback, 8080).unwrap();
         assert!(still_echoes(&mut stream));
         stream.write_all(b"the rest").unwrap();
@@ -230,7 +230,7 @@ fn the_hosts_loopback_reaches_published_ports_of_both_protocols_and_nobody_else_
         let mut rest = String::new();
         stream.read_to_string(&mut rest).unwrap();
         assert_eq!(rest, "the rest");
-        // Many at once, and what is open ends with its container.
+        // Many concurrent connections, which close when their container is removed.
         let mut open: Vec<_> = (0..100).map(|_| host.open(loopback, 8080).unwrap().1).collect();
         assert!(open.iter_mut().all(still_echoes));
         all.detach("web").await.unwrap();
@@ -250,7 +250,7 @@ fn the_hosts_loopback_reaches_published_ports_of_both_protocols_and_nobody_else_
 }
 
 #[test]
-fn a_routed_network_is_reached_at_its_own_addresses_and_published_ports_alone() {
+fn routed_network_exposes_only_published_ports_at_container_addresses() {
     on_a_host(async |host, outside| {
         link6(&host, &outside).await;
         let root = tempfile::tempdir().unwrap();
@@ -277,10 +277,10 @@ fn a_routed_network_is_reached_at_its_own_addresses_and_published_ports_alone() 
         }
         assert!(outside.is_refused(HOST.into(), 8080) && outside.is_refused(HOST6.into(), 8080));
         assert_eq!(web.ask(OUTSIDE6.into(), 8001).unwrap(), ("world".into(), address6(&at_web).to_string()));
-        // Another one has the host's port meanwhile.
+        // Meanwhile another container can use the host port.
         all.create_network("plain").await.unwrap();
         container(&all, "other", &["plain"], &[port(8080, false)]).await;
-        // Without translation and without a guard.
+        // No NAT and no filtering.
         all.detach("web").await.unwrap();
         all.remove_network("routed").await.unwrap();
         let open = NetworkSettings {
@@ -321,7 +321,7 @@ fn an_isolated_network_has_no_gateway() {
 }
 
 #[test]
-fn the_default_route_of_each_family_follows_what_leads_there() {
+fn default_route_of_each_family_follows_the_primary_network() {
     on_a_host(async |_host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;

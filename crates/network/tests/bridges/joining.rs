@@ -1,4 +1,4 @@
-//! Networks with settings of their own, and containers that join and leave them.
+//! Networks with custom settings, and containers that join and leave them.
 
 use std::net::Ipv4Addr;
 
@@ -18,7 +18,7 @@ fn endpoint(name: &str) -> NetworkEndpoint {
 }
 
 #[test]
-fn the_published_port_and_the_default_route_follow_the_network_that_leads() {
+fn published_port_and_default_route_follow_the_primary_network() {
     on_a_host(async |host, outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -40,10 +40,10 @@ fn the_published_port_and_the_default_route_follow_the_network_that_leads() {
         all.disconnect("web", Some(&web.netns), "a").await.unwrap();
         assert!(all.ruleset_text().contains("dnat ip to 10.50.0.2:80"));
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "web");
-        // A third time it has the number that is free.
+        // On reconnecting, the interface gets the free number.
         let again = all.connect("web", &web.netns, &NetworkEndpoint { priority: 3, ..endpoint("a") }).await.unwrap();
         assert_eq!(again.interface, "eth1");
-        // A new engine has all of it.
+        // The state survives an engine restart.
         drop(all);
         let all = networks(root.path()).await;
         all.adopt(&["web".to_owned()]).await.unwrap();
@@ -58,7 +58,7 @@ fn the_published_port_and_the_default_route_follow_the_network_that_leads() {
 }
 
 #[test]
-fn settings_under_a_name_stay_as_long_as_networks_are_made_from_them() {
+fn configuration_network_cannot_be_removed_while_in_use() {
     on_a_host(async |_host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -87,7 +87,7 @@ fn settings_under_a_name_stay_as_long_as_networks_are_made_from_them() {
 }
 
 #[test]
-fn settings_are_kept_and_what_meets_the_host_is_refused() {
+fn settings_persist_and_host_conflicts_are_rejected() {
     on_a_host(async |host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -131,7 +131,7 @@ fn settings_are_kept_and_what_meets_the_host_is_refused() {
 }
 
 #[test]
-fn internal_networks_and_containers_that_shall_be_alone() {
+fn internal_networks_and_isolated_containers() {
     on_a_host(async |_host, outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -148,7 +148,7 @@ fn internal_networks_and_containers_that_shall_be_alone() {
         assert_eq!(three.ask(crate::machines::OUTSIDE.into(), 8001).unwrap().0, "world");
         assert!(three.is_refused(address(&at_four), 80));
         assert_eq!(outside.ask(HOST.into(), 8084).unwrap().0, "four");
-        // Somebody who routes to it all the same.
+        // Even an explicit route does not help.
         let connection = Rtnetlink::open_in(&one.netns).unwrap();
         connection.add_route(&Route::default4().by(Ipv4Addr::new(10, 54, 0, 1))).unwrap();
         assert!(one.is_refused(crate::machines::OUTSIDE.into(), 8001));

@@ -1,4 +1,4 @@
-//! Persistence, adoption, refusals, repair and removal.
+//! Persistence, adoption, validation, repair and removal.
 
 use std::net::{Ipv4Addr, TcpListener};
 
@@ -20,7 +20,7 @@ fn text(error: &dyn std::error::Error) -> String {
 }
 
 #[test]
-fn a_port_is_refused_where_another_has_it_and_free_again_afterwards() {
+fn port_in_use_is_rejected_until_released() {
     on_a_host(async |host, outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
@@ -29,20 +29,20 @@ fn a_port_is_refused_where_another_has_it_and_free_again_afterwards() {
         let attempt = async |ports: &[_]| networks.attach("two", &other.netns, &request(&["default"], ports)).await;
         let taken = attempt(&[port(9000, false), port(8080, true)]).await.unwrap_err();
         assert_eq!(text(&taken), "Bind for 0.0.0.0:8080 failed: port is already allocated (tcp, by container one)");
-        // By a process of the host, on one address or on all.
+        // In use by a host process, on one address or on all.
         for at in [Ipv4Addr::UNSPECIFIED, HOST] {
             let listener = TcpListener::bind((at, 8081)).unwrap();
             let taken = attempt(&[port(9000, false), port(8081, false)]).await.unwrap_err();
             assert_eq!(
                 text(&taken),
-                "failed to bind host port 0.0.0.0:8081/tcp: address already in use by another process of this host"
+                "failed to bind host port 0.0.0.0:8081/tcp: address already in use by another process on this host"
             );
             drop(listener);
         }
-        // The refusals left nothing: the first port of each request, and the addresses.
+        // The failed requests leaked neither their first port nor their addresses.
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, 9000)).unwrap();
         assert_eq!(networks.list()[0].containers.len(), 1);
-        // A published port is refused to processes.
+        // Other processes cannot bind a published port.
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)).unwrap_err();
         networks.detach("one").await.unwrap();
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)).unwrap();
@@ -50,7 +50,7 @@ fn a_port_is_refused_where_another_has_it_and_free_again_afterwards() {
         other.serve("two", 80);
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "two");
         assert_eq!(host.ask(HOST.into(), 8080).unwrap().0, "two");
-        // The ports of connections that ended a moment ago are free.
+        // Ports with connections in TIME_WAIT count as free.
         networks.detach("two").await.unwrap();
         attempt(&[port(8080, false)]).await.unwrap();
         networks.remove_all().await.unwrap();
@@ -58,7 +58,7 @@ fn a_port_is_refused_where_another_has_it_and_free_again_afterwards() {
 }
 
 #[test]
-fn a_random_port_is_free_and_told() {
+fn random_port_is_free_and_reported() {
     on_a_host(async |_host, outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
@@ -81,7 +81,7 @@ fn one_port_of_a_range_is_taken_and_conflicts_are_named() {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
         let range = PortBinding { host_port_last: Some(8003), ..port(8000, false) };
-        // A process has one of them, and a container another.
+        // A process has one port of the range, and a container another.
         let _listener = TcpListener::bind((HOST, 8001)).unwrap();
         container(&networks, "two", &["default"], &[port(8002, false)]).await;
         let (_, first) = container(&networks, "first", &["default"], std::slice::from_ref(&range)).await;
@@ -95,7 +95,7 @@ fn one_port_of_a_range_is_taken_and_conflicts_are_named() {
         assert_eq!(
             refusal,
             "Bind for 0.0.0.0:8000-8003 failed: all ports are allocated (tcp: 8000 by container first, 8001 by another \
-             process of this host, or by this container, 8002 by container two, and 1 more)"
+             process on this host, or by this container, 8002 by container two, and 1 more)"
         );
         networks.detach("first").await.unwrap();
         let third = networks.attach("third", &machine.netns, &third).await.unwrap();
@@ -105,7 +105,7 @@ fn one_port_of_a_range_is_taken_and_conflicts_are_named() {
 }
 
 #[test]
-fn a_restart_keeps_the_living_and_forgets_the_dead() {
+fn restart_keeps_live_containers_and_drops_dead_ones() {
     on_a_host(async |host, outside| {
         let root = tempfile::tempdir().unwrap();
         let before = networks(root.path()).await;
@@ -113,7 +113,7 @@ fn a_restart_keeps_the_living_and_forgets_the_dead() {
         let (_two, _) = container(&before, "two", &["default", "other"], &[port(8081, false)]).await;
         before.set_ready("one", false).await.unwrap();
         drop(before);
-        // While nobody is there, everything goes on.
+        // Traffic continues while no engine runs.
         assert_eq!(outside.ask(HOST.into(), 8081).unwrap().0, "two");
         let after = networks(root.path()).await;
         assert_eq!(after.attachment("one"), Some(at_one.clone()));
@@ -122,11 +122,11 @@ fn a_restart_keeps_the_living_and_forgets_the_dead() {
         assert_eq!(after.attachment("two"), None);
         assert_eq!(links(&host).await.len(), 3, "two bridges and one link");
         assert!(outside.is_refused(HOST.into(), 8081));
-        // That a container is not ready is remembered as well.
+        // Readiness is persisted too.
         assert!(outside.is_refused(HOST.into(), 8080));
         after.set_ready("one", true).await.unwrap();
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "one");
-        // Its port and address are held again.
+        // The port and address are reserved again.
         TcpListener::bind((Ipv4Addr::UNSPECIFIED, 8080)).unwrap_err();
         let (three, at_three) = container(&after, "three", &["default"], &[]).await;
         assert_ne!(address(&at_three), address(&at_one));
@@ -137,7 +137,7 @@ fn a_restart_keeps_the_living_and_forgets_the_dead() {
 }
 
 #[test]
-fn what_others_broke_is_repaired() {
+fn external_changes_are_repaired() {
     on_a_host(async |host, outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
@@ -167,7 +167,7 @@ fn what_others_broke_is_repaired() {
 }
 
 #[test]
-fn a_record_that_a_power_cut_left_torn_is_set_aside() {
+fn torn_record_is_moved_aside() {
     on_a_host(async |_host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let before = networks(root.path()).await;
@@ -186,7 +186,7 @@ fn a_record_that_a_power_cut_left_torn_is_set_aside() {
 }
 
 #[test]
-fn many_containers_at_once_get_addresses_of_their_own() {
+fn concurrent_containers_get_distinct_addresses() {
     on_a_host(async |host, outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
@@ -228,7 +228,7 @@ fn many_containers_at_once_get_addresses_of_their_own() {
 }
 
 #[test]
-fn subnets_keep_off_the_hosts_routes() {
+fn subnets_avoid_host_routes() {
     on_a_host(async |host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let routes = Rtnetlink::open_in(&host.netns).unwrap();
@@ -246,7 +246,7 @@ fn subnets_keep_off_the_hosts_routes() {
 }
 
 #[test]
-fn a_container_that_died_with_its_namespace_is_detached_without_complaint() {
+fn detach_succeeds_after_the_namespace_is_gone() {
     on_a_host(async |host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
@@ -264,9 +264,9 @@ fn a_container_that_died_with_its_namespace_is_detached_without_complaint() {
     });
 }
 
-/// The daemon's tasks move between threads; that this compiles is the test.
+/// Compile-time check that the futures are `Send`, since the daemon's tasks move between threads.
 #[test]
-fn the_work_can_be_done_by_any_thread() {
+fn futures_are_send() {
     fn any_thread<T: Send>(_: T) {}
     on_a_host(async |host, _outside| {
         let root = tempfile::tempdir().unwrap();
@@ -283,7 +283,7 @@ fn the_work_can_be_done_by_any_thread() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused_with_its_reason() {
+fn invalid_requests_are_rejected_with_a_reason() {
     on_a_host(async |_host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
@@ -293,15 +293,15 @@ fn what_makes_no_sense_is_refused_with_its_reason() {
         assert_eq!(refused("one", &request(&["a"], &[])).await, "network a not found");
         networks.create_network("a").await.unwrap();
         let with_ports = request(&[], &[port(80, false)]);
-        assert_eq!(refused("one", &with_ports).await, "container one publishes ports but is on no network");
+        assert_eq!(refused("one", &with_ports).await, "container one publishes ports but is not on any network");
         let twice = request(&["a", "a"], &[]);
-        assert_eq!(refused("one", &twice).await, "container one names the network `a` twice");
-        assert!(refused("../etc/passwd", &request(&["a"], &[])).await.contains("cannot be the id of a container"));
-        assert!(refused("one", &request(&["a\nb"], &[])).await.contains("cannot be the name of a network"));
+        assert_eq!(refused("one", &twice).await, "container one lists the network `a` twice");
+        assert!(refused("../etc/passwd", &request(&["a"], &[])).await.contains("invalid container id"));
+        assert!(refused("one", &request(&["a\nb"], &[])).await.contains("invalid network name"));
         let elsewhere = stack_network::PortBinding { host_ip: Some("203.0.113.9".parse().unwrap()), ..port(80, false) };
         assert!(refused("one", &request(&["a"], &[elsewhere])).await.contains("this host has no such address"));
         networks.attach("one", &machine.netns, &request(&["a"], &[])).await.unwrap();
-        assert!(refused("one", &request(&["a"], &[])).await.contains("is attached to its networks already"));
+        assert!(refused("one", &request(&["a"], &[])).await.contains("is already attached to its networks"));
         networks.remove_all().await.unwrap();
         let unusable = stack_network::NetworkConfig { prefix: "Much-too-long".to_owned(), ..Default::default() };
         let error = stack_network::Networks::open(root.path(), unusable).await.unwrap_err();
@@ -310,7 +310,7 @@ fn what_makes_no_sense_is_refused_with_its_reason() {
 }
 
 #[test]
-fn a_network_that_is_full_says_so() {
+fn full_network_reports_no_free_address() {
     on_a_host(async |_host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let config = stack_network::NetworkConfig { subnet_length: 29, ..Default::default() };
@@ -339,7 +339,7 @@ fn published_ports_answer_again_after_all_tables_were_flushed() {
             let networks = std::sync::Arc::clone(&networks);
             tokio::spawn(async move { networks.keep().await })
         };
-        // As a reload of nftables' own service does.
+        // Reloading the nftables service does this.
         nft(&host, &["flush", "ruleset"], "");
         let until = std::time::Instant::now() + std::time::Duration::from_secs(60);
         while outside.is_refused(HOST.into(), 8080) {
@@ -352,7 +352,7 @@ fn published_ports_answer_again_after_all_tables_were_flushed() {
 }
 
 #[test]
-fn a_bridge_is_as_wide_as_the_link_that_leads_outside() {
+fn bridge_mtu_matches_the_default_route_link() {
     on_a_host(async |host, _outside| {
         let link = Rtnetlink::open_in(&host.netns).unwrap();
         let up0 = link.index_of("up0").unwrap();
@@ -366,7 +366,7 @@ fn a_bridge_is_as_wide_as_the_link_that_leads_outside() {
         };
         let (one, _) = container(&networks, "one", &["default"], &[]).await;
         assert_eq!((mtu(&host, "stack0").await, mtu(&one, "eth0").await), (1400, 1400));
-        // Those that come later are as wide as the others.
+        // Later containers get the same MTU as existing ones.
         link.change_link(up0, &[LinkChange::Mtu(1500)]).unwrap();
         let (two, _) = container(&networks, "two", &["default"], &[]).await;
         assert_eq!(mtu(&two, "eth0").await, 1400);

@@ -15,15 +15,15 @@ use stack_network::{Attachment, NetworkConfig, NetworkEndpoint, NetworkRequest, 
 
 use crate::namespace;
 
-/// The host's address on the link to the machine outside, and that machine's.
+/// The addresses of the host and of the outside machine on their shared link.
 pub const HOST: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 pub const OUTSIDE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
-/// How long anything may take that should take no time at all.
+/// Timeout for operations that should be instant.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long to wait for an answer that should not come.
+/// How long to wait for a response that should not arrive.
 const SILENCE: Duration = Duration::from_millis(700);
 
-/// A network namespace. It is gone when the last socket and handle in it is.
+/// A network namespace. It is destroyed with its last socket and handle.
 pub struct Machine {
     pub netns: File,
 }
@@ -33,29 +33,29 @@ impl Machine {
         Self { netns: namespace::make() }
     }
 
-    /// Runs something on a thread inside.
+    /// Runs `work` on a thread inside the namespace.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         namespace::run(&self.netns, work)
     }
 
-    /// A server that answers each connection with its name and the client's address, and then echoes.
+    /// Starts a server that sends its name and the client's address on each connection, and then echoes.
     pub fn serve(&self, name: &str, port: u16) {
         let listener = self.run(|| TcpListener::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap();
         answer(listener, name);
     }
 
-    /// The same over IPv6.
+    /// Like `serve`, over IPv6.
     pub fn serve6(&self, name: &str, port: u16) {
         let listener = self.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap();
         answer(listener, name);
     }
 
-    /// The same over UDP: an answer for each datagram.
+    /// Like `serve`, over UDP, with one response per packet.
     pub fn serve_udp(&self, name: &str, port: u16) {
         self.answer_datagrams(self.run(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap(), name);
     }
 
-    /// The same over IPv6.
+    /// Like `serve_udp`, over IPv6.
     pub fn serve_udp6(&self, name: &str, port: u16) {
         self.answer_datagrams(self.run(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, port))).unwrap(), name);
     }
@@ -72,17 +72,17 @@ impl Machine {
         });
     }
 
-    /// Who answers at an address, and as whom it sees us.
+    /// Connects and returns the server's name and the client address that it saw.
     pub fn ask(&self, address: IpAddr, port: u16) -> io::Result<(String, String)> {
         self.connect(address, port, PATIENCE).map(|(answer, _)| answer)
     }
 
-    /// The same, with the connection left open.
+    /// Like `ask`, but also returns the open connection.
     pub fn open(&self, address: IpAddr, port: u16) -> io::Result<((String, String), TcpStream)> {
         self.connect(address, port, PATIENCE)
     }
 
-    /// Whether nobody answers.
+    /// Whether the connection attempt fails.
     pub fn is_refused(&self, address: IpAddr, port: u16) -> bool {
         self.connect(address, port, SILENCE).is_err()
     }
@@ -117,7 +117,7 @@ fn answer(listener: TcpListener, name: &str) {
     });
 }
 
-/// Asks over UDP with a socket that stays the same.
+/// Sends a UDP request from an existing socket.
 pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16) -> io::Result<(String, String)> {
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.send_to(b"?", (address, port))?;
@@ -126,7 +126,7 @@ pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16) -> io::Result<(St
     Ok(split(&String::from_utf8_lossy(&buffer[..length])))
 }
 
-/// Whether a connection that was opened still carries data both ways.
+/// Whether an open connection still carries data both ways.
 pub fn still_echoes(stream: &mut TcpStream) -> bool {
     let mut answer = [0; 5];
     stream.write_all(b"hello").is_ok() && stream.read_exact(&mut answer).is_ok() && &answer == b"hello"
@@ -137,14 +137,14 @@ fn split(text: &str) -> (String, String) {
     (name.to_owned(), peer.to_owned())
 }
 
-/// Runs a test on a machine that is a host, linked to one outside, on a thread that is in its namespace.
+/// Runs a test on a thread in a host's namespace, which is linked to an outside machine.
 pub fn on_a_host<F: Future<Output = ()>>(test: impl FnOnce(Machine, Machine) -> F + Send) {
     let host = Machine::new();
     let outside = Machine::new();
     std::thread::scope(|scope| {
         let runner = scope.spawn(|| {
             namespace::enter(&host.netns);
-            // Relays work while a test waits for an answer: on threads that are on the host, too.
+            // Relays must run while the test blocks, so the worker threads enter the host's namespace too.
             let inside = host.netns.try_clone().unwrap();
             let runtime = tokio::runtime::Builder::new_multi_thread()
                 .worker_threads(2)
@@ -163,11 +163,11 @@ pub fn on_a_host<F: Future<Output = ()>>(test: impl FnOnce(Machine, Machine) -> 
     });
 }
 
-/// The same addresses in IPv6.
+/// The corresponding IPv6 addresses.
 pub const HOST6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
 pub const OUTSIDE6: Ipv6Addr = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 2);
 
-/// Gives both ends of the link to the machine outside IPv6 addresses.
+/// Assigns IPv6 addresses to both ends of the link to the outside machine.
 pub async fn link6(host: &Machine, outside: &Machine) {
     for (machine, address) in [(host, HOST6), (outside, OUTSIDE6)] {
         let connection = Rtnetlink::open_in(&machine.netns).unwrap();
@@ -189,13 +189,13 @@ async fn link(host: &Machine, outside: &Machine) {
     }
 }
 
-/// Gives the machine outside a route that no real one has: to the containers by the host.
+/// Gives the outside machine a route to the containers via the host, which real machines lack.
 pub async fn route_past_published_ports(outside: &Machine) {
     let connection = Rtnetlink::open_in(&outside.netns).unwrap();
     connection.add_route(&Route::to(Ipv4Net::new_assert(Ipv4Addr::new(172, 30, 0, 0), 16)).by(HOST)).unwrap();
 }
 
-/// The names of the links of a machine, its loopback and the link outside left out.
+/// A machine's link names, except loopback and the outside link.
 pub async fn links(machine: &Machine) -> Vec<String> {
     let connection = Rtnetlink::open_in(&machine.netns).unwrap();
     let links = connection.links().unwrap().into_iter();
@@ -235,12 +235,12 @@ pub async fn container(networks: &Networks, id: &str, names: &[&str], ports: &[P
     (machine, attachment)
 }
 
-/// The address of its first interface.
+/// The address of the first interface.
 pub fn address(attachment: &Attachment) -> IpAddr {
     attachment.endpoints[0].addresses().next().unwrap()
 }
 
-/// Runs the `nft` program on a machine; what it reads is given.
+/// Runs `nft` on a machine with `input` on stdin.
 pub fn nft(machine: &Machine, arguments: &[&str], input: &str) -> String {
     machine.run(|| {
         let mut child = stack_testenv::command("nft")
@@ -257,9 +257,9 @@ pub fn nft(machine: &Machine, arguments: &[&str], input: &str) -> String {
     })
 }
 
-/// Whether this machine's bridges hand their packets to iptables and nftables, as Docker has it.
+/// Sets whether bridged packets pass through iptables and nftables, as they do with Docker.
 pub fn set_bridge_filtering(on: bool) {
-    // Where the kernel has no br_netfilter both runs of a test are the same one.
+    // Without br_netfilter, both variants of a test are identical.
     let path = "/proc/sys/net/bridge/bridge-nf-call-iptables";
     if std::path::Path::new(path).exists() {
         std::fs::write(path, if on { "1" } else { "0" }).unwrap();

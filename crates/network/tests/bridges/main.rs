@@ -1,4 +1,5 @@
-//! Networks of a host with real traffic. The host, its containers and a machine outside are network namespaces.
+//! Tests of host-local networks with real traffic. The host, its containers and an outside machine are network
+//! namespaces.
 
 mod ipv6;
 mod joining;

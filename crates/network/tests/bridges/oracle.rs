@@ -5,7 +5,7 @@ use stack_oci::Protocol;
 
 use crate::machines::{Machine, container, networks, nft, on_a_host, port};
 
-/// What `nft` lists, its chains in the order of their names: they are listed in the order in which they came to be.
+/// The output of `nft list`, with the chains sorted by name instead of creation order.
 fn listed(machine: &Machine) -> String {
     let text = nft(machine, &["list", "table", "inet", "stack"], "");
     let mut blocks: Vec<&str> = text.trim().trim_end_matches('}').trim_end().split("\n\n").collect();
@@ -13,7 +13,7 @@ fn listed(machine: &Machine) -> String {
     blocks.join("\n\n")
 }
 
-/// That what the kernel has is what `nft` would have made of the text.
+/// Asserts that the kernel's ruleset equals the one that `nft` builds from the text.
 fn agrees(host: &Machine, networks: &Networks) {
     let machine = Machine::new();
     nft(&machine, &["-f", "-"], &networks.ruleset_text());
@@ -21,13 +21,13 @@ fn agrees(host: &Machine, networks: &Networks) {
 }
 
 #[test]
-fn the_kernel_understands_what_the_text_says() {
+fn netlink_ruleset_matches_its_text() {
     on_a_host(async |host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
         let loopback = PortBinding { host_ip: Some("127.0.0.1".parse().unwrap()), ..port(9000, false) };
         let udp = PortBinding { protocol: Protocol::Udp, ..port(53, true) };
-        // Each step changes the ruleset in another way; the last makes it anew.
+        // Each step changes the ruleset differently; the last recreates it.
         container(&networks, "one", &["default"], &[port(8080, true), loopback]).await;
         agrees(&host, &networks);
         container(&networks, "two", &["default", "other"], &[port(8080, true), udp.clone()]).await;
@@ -53,7 +53,7 @@ fn the_kernel_understands_what_the_text_says() {
         let open = NetworkSettings { gateway_mode6: GatewayMode::NatUnprotected, ..both };
         networks.make_network("open", &open).await.unwrap();
         agrees(&host, &networks);
-        // Behind our back, so that what was thought to be there is not.
+        // Flush externally, so that the cached ruleset is stale.
         nft(&host, &["flush", "ruleset"], "");
         container(&networks, "four", &["default"], &[port(8080, false)]).await;
         agrees(&host, &networks);

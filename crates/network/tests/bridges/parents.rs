@@ -14,7 +14,7 @@ use crate::machines::{
     HOST, HOST6, Machine, OUTSIDE, OUTSIDE6, address, container, link6, links, networks, on_a_host, port, request,
 };
 
-/// An address of the machine outside that no container is a neighbour of.
+/// An address of the outside machine that is not on any container's subnet.
 const FAR: Ipv4Addr = Ipv4Addr::new(198, 51, 100, 1);
 
 fn macvlan(parent: Option<&str>, mode: MacvlanMode) -> NetworkSettings {
@@ -43,7 +43,7 @@ fn connection(machine: &Machine) -> Rtnetlink {
     Rtnetlink::open_in(&machine.netns).unwrap()
 }
 
-/// Which kinds of links this kernel makes: VLANs, links that lead nowhere, ipvlan.
+/// Whether this kernel supports VLAN, dummy and ipvlan links.
 async fn kinds() -> [bool; 3] {
     let scratch = Machine::new();
     let connection = connection(&scratch);
@@ -53,7 +53,7 @@ async fn kinds() -> [bool; 3] {
 }
 
 #[test]
-fn containers_of_a_macvlan_are_machines_beside_the_host() {
+fn macvlan_containers_appear_as_separate_machines() {
     on_a_host(async |_host, outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -74,7 +74,7 @@ fn containers_of_a_macvlan_are_machines_beside_the_host() {
         assert_eq!((made.link.as_str(), made.made_parent, made.is_internal()), ("up0", false, false));
         let (one, at_one) = container(&all, "one", &["lan"], &[port(8080, false)]).await;
         let (two, at_two) = container(&all, "two", &["lan"], &[port(8080, false)]).await;
-        // Nothing of the host is published, so both may ask for the same port.
+        // No host ports are published, so both may request the same port.
         assert_eq!((at_one.ports.len(), at_two.ports.len()), (0, 0));
         assert_eq!(address(&at_one), IpAddr::from([192, 0, 2, 16]));
         assert_eq!(one.ask(address(&at_two), 80).unwrap(), ("two".to_owned(), "192.0.2.16".to_owned()));
@@ -85,13 +85,13 @@ fn containers_of_a_macvlan_are_machines_beside_the_host() {
         let six = IpAddr::V6(at_one.endpoints[0].ipv6.unwrap().net.addr());
         assert_eq!(two.ask(six, 81).unwrap().0, "one6");
         assert_eq!(outside.ask(six, 81).unwrap().0, "one6");
-        // A parent and the links on it do not hear each other.
+        // A parent and its sub-interfaces cannot reach each other.
         assert!(one.is_refused(HOST.into(), 80) && host.is_refused(address(&at_one), 80));
         assert!(!all.ruleset_text().contains("up0"), "{}", all.ruleset_text());
 
         let refusal = all.remove_network("lan").await.unwrap_err();
         assert!(matches!(refusal, NetworkError::InUse { count: 2, .. }), "{refusal}");
-        // A new engine has all of it.
+        // The state survives an engine restart.
         drop(all);
         let all = networks(root.path()).await;
         all.adopt(&["one".to_owned(), "two".to_owned()]).await.unwrap();
@@ -123,18 +123,18 @@ fn a_container_joins_a_macvlan_beside_a_bridge_and_leaves_it() {
         let joined = all.connect("web", &web.netns, &wanted).await.unwrap();
         assert_eq!((joined.interface.as_str(), joined.mac.as_str()), ("eth1", "02:00:00:00:00:07"));
         assert_eq!(outside.ask([192, 0, 2, 77].into(), 80).unwrap().0, "web");
-        // Where the default route leads past the host its ports cannot be served.
+        // Published ports cannot be served while the default route bypasses the host.
         assert!(!all.ruleset_text().contains("dnat ip to"), "{}", all.ruleset_text());
         all.disconnect("web", Some(&web.netns), "lan").await.unwrap();
         assert!(outside.is_refused([192, 0, 2, 77].into(), 80));
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "web");
-        // The address and the link-layer address are free at once.
+        // The IP and MAC addresses are free immediately.
         all.connect("web", &web.netns, &wanted).await.unwrap();
         assert_eq!(outside.ask([192, 0, 2, 77].into(), 80).unwrap().0, "web");
         let gone = connection(&web).remove_link("eth1");
         gone.unwrap();
         all.detach("web").await.unwrap();
-        // So are they after a container that is taken apart meanwhile.
+        // They are also free after a container that is still being torn down.
         let again = Machine::new();
         let mut wish = request(&[], &[]);
         wish.networks.push(wanted.clone());
@@ -154,7 +154,7 @@ fn a_container_joins_a_macvlan_beside_a_bridge_and_leaves_it() {
 }
 
 #[test]
-fn modes_of_macvlan_say_who_is_reached() {
+fn macvlan_mode_determines_reachability() {
     on_a_host(async |_host, outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -177,7 +177,7 @@ fn modes_of_macvlan_say_who_is_reached() {
         assert!(refusal.contains("Pool overlaps with other one on this address space"), "{refusal}");
         for (id, machine) in [("one", one), ("two", two)] {
             all.detach(id).await.unwrap();
-            // The machine is not gone while its server runs.
+            // The running server keeps the namespace alive.
             connection(&machine).remove_link("eth0").unwrap();
         }
         all.remove_network("private").await.unwrap();
@@ -214,7 +214,7 @@ fn several_subnets_of_a_family_are_used_one_after_the_other() {
             gateway: gateway.parse().ok(),
         };
         let settings = NetworkSettings {
-            // With room for two.
+            // Room for two addresses.
             range: Some("192.0.2.16/31".parse().unwrap()),
             ipv6: true,
             subnet6: Some("fd00:2::/64".parse().unwrap()),
@@ -223,7 +223,7 @@ fn several_subnets_of_a_family_are_used_one_after_the_other() {
         };
         let made = all.make_network("lan", &settings).await.unwrap();
         assert_eq!(made.subnets().count(), 4);
-        // The machine outside is the router of both.
+        // The outside machine is the router of both subnets.
         let connection = connection(&outside);
         let index = connection.index_of("up0").unwrap();
         connection.add_address(index, Ipv4Net::new_assert(FAR, 24)).unwrap();
@@ -242,7 +242,7 @@ fn several_subnets_of_a_family_are_used_one_after_the_other() {
         assert_eq!(given[2], ("198.51.100.2/24".to_owned(), FAR.to_string()));
         outside.serve("router", 8001);
         assert_eq!(machines[2].ask(FAR.into(), 8001).unwrap(), ("router".to_owned(), "198.51.100.2".to_owned()));
-        // An address that is asked for may be of any of them.
+        // A requested address may be in any of the subnets.
         let mut asked = request(&["lan"], &[]);
         asked.networks[0].address = Some("198.51.100.77".parse().unwrap());
         asked.networks[0].address6 = Some("fd00:3::77".parse().unwrap());
@@ -261,7 +261,7 @@ fn several_subnets_of_a_family_are_used_one_after_the_other() {
 }
 
 #[test]
-fn a_macvlan_without_addresses_joins_by_frames_alone() {
+fn macvlan_without_addresses_connects_at_layer_2() {
     on_a_host(async |_host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -290,13 +290,16 @@ fn a_macvlan_without_addresses_joins_by_frames_alone() {
 }
 
 #[test]
-fn a_parent_that_is_not_there_is_told() {
+fn missing_parent_is_reported() {
     on_a_host(async |host, _outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
         let parents = [
-            ("up7", "up7 was not found on this host: a link that is to be made is a VLAN of another, such as eth0.10"),
-            ("up7.10", "up7.10 was not found on this host: its VLANs can be made once there is a link up7"),
+            (
+                "up7",
+                "up7 was not found on this host: only VLAN interfaces, such as eth0.10, can be created automatically",
+            ),
+            ("up7.10", "up7.10 was not found on this host: its VLANs can be created once the interface up7 exists"),
             ("up0.5000", "vlan id must be between 1 and 4094, received: 5000"),
             ("lo", "loopback interface is not a valid macvlan parent link"),
         ];
@@ -310,7 +313,7 @@ fn a_parent_that_is_not_there_is_told() {
         let one = Machine::new();
         let refusal = all.attach("one", &one.netns, &request(&["lan"], &[])).await.unwrap_err();
         assert!(refusal.to_string().contains("requested parent interface up0 was not found"), "{refusal}");
-        // A daemon starts all the same, and the network can be removed.
+        // The daemon still starts, and the network can be removed.
         drop(all);
         let all = networks(root.path()).await;
         let told = all.adopt(&[]).await.unwrap_err().to_string();
@@ -321,7 +324,7 @@ fn a_parent_that_is_not_there_is_told() {
 }
 
 #[test]
-fn vlans_and_links_that_lead_nowhere_are_made_for_networks_and_go_with_the_last() {
+fn vlan_and_dummy_parents_are_created_and_removed_with_their_networks() {
     on_a_host(async |host, outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -346,7 +349,7 @@ fn vlans_and_links_that_lead_nowhere_are_made_for_networks_and_go_with_the_last(
                 all.detach("web").await.unwrap();
                 all.remove_network("tagged").await.unwrap();
                 assert_eq!(links(&host).await, ["up0.10"]);
-                // One that is gone is made again.
+                // A deleted parent is recreated.
                 connection(&host).remove_link("up0.10").unwrap();
                 drop(all);
                 let all = networks(root.path()).await;
@@ -355,7 +358,9 @@ fn vlans_and_links_that_lead_nowhere_are_made_for_networks_and_go_with_the_last(
                 all.remove_network("too").await.unwrap();
                 assert!(links(&host).await.is_empty());
             }
-            Err(error) => assert!(!has_vlan && error.to_string().contains("no links of the kind vlan"), "{error}"),
+            Err(error) => {
+                assert!(!has_vlan && error.to_string().contains("does not support vlan interfaces"), "{error}")
+            }
         }
         let all = networks(root.path()).await;
         let internal = NetworkSettings { internal: true, ..macvlan(Some("up0"), MacvlanMode::Bridge) };
@@ -376,7 +381,7 @@ fn vlans_and_links_that_lead_nowhere_are_made_for_networks_and_go_with_the_last(
                     all.remove_network("inner").await.unwrap();
                 }
                 Err(error) => {
-                    assert!(!has_dummy && error.to_string().contains("no links of the kind dummy"), "{error}");
+                    assert!(!has_dummy && error.to_string().contains("does not support dummy interfaces"), "{error}");
                 }
             }
             assert!(links(&host).await.is_empty());
@@ -386,7 +391,7 @@ fn vlans_and_links_that_lead_nowhere_are_made_for_networks_and_go_with_the_last(
 }
 
 #[test]
-fn containers_of_an_ipvlan_have_the_hosts_link_layer_address() {
+fn ipvlan_containers_share_the_parent_mac_address() {
     on_a_host(async |host, outside| {
         let root = tempfile::tempdir().unwrap();
         let all = networks(root.path()).await;
@@ -395,7 +400,7 @@ fn containers_of_an_ipvlan_have_the_hosts_link_layer_address() {
             Ok(_) => {}
             Err(error) => {
                 let told = error.to_string();
-                assert!(!kinds().await[2] && told.contains("no links of the kind ipvlan"), "{told}");
+                assert!(!kinds().await[2] && told.contains("does not support ipvlan interfaces"), "{told}");
                 assert!(all.list().is_empty());
                 stack_testenv::skip("this kernel has no ipvlan; only the rejection was checked");
             }
@@ -415,12 +420,12 @@ fn containers_of_an_ipvlan_have_the_hosts_link_layer_address() {
         assert!(refusal.to_string().contains("do not support custom mac address"), "{refusal}");
         for (id, machine) in [("one", one), ("two", two)] {
             all.detach(id).await.unwrap();
-            // The machine is not gone while its server runs.
+            // The running server keeps the namespace alive.
             connection(&machine).remove_link("eth0").unwrap();
         }
         all.remove_network("lan").await.unwrap();
 
-        // On the third layer the host's kernel routes: others need a route, and no container has a router.
+        // In L3 mode the host's kernel routes: other machines need a route, and containers have no gateway.
         let routed = NetworkSettings {
             subnet: Some("10.77.0.0/24".parse().unwrap()),
             range: None,

@@ -13,7 +13,7 @@ use crate::machines::{
 };
 
 #[test]
-fn containers_reach_each_other_on_their_network_the_host_and_the_world() {
+fn containers_reach_each_other_the_host_and_the_outside() {
     on_a_host(async |host, outside| {
         for filtered in [true, false] {
             set_bridge_filtering(filtered);
@@ -29,7 +29,7 @@ fn containers_reach_each_other_on_their_network_the_host_and_the_world() {
             host.serve("host", service);
             outside.serve("world", service);
             assert_eq!(one.ask(at_one.endpoints[0].gateway.unwrap().into(), service).unwrap().0, "host");
-            // The world sees the host, not the container.
+            // External servers see the host's address, not the container's.
             assert_eq!(one.ask(OUTSIDE.into(), service).unwrap(), ("world".into(), HOST.to_string()));
             networks.remove_all().await.unwrap();
         }
@@ -37,7 +37,7 @@ fn containers_reach_each_other_on_their_network_the_host_and_the_world() {
 }
 
 #[test]
-fn networks_are_apart_and_nobody_comes_in_past_the_published_ports() {
+fn networks_are_isolated_and_only_published_ports_are_exposed() {
     on_a_host(async |_host, outside| {
         for filtered in [true, false] {
             set_bridge_filtering(filtered);
@@ -71,7 +71,7 @@ fn a_published_port_answers_from_everywhere() {
             let (near, _) = container(&networks, "near", &["default"], &[]).await;
             let (far, _) = container(&networks, "far", &["other"], &[]).await;
             let gateway = IpAddr::V4(at_web.endpoints[0].gateway.unwrap());
-            // From outside, seen as who it is.
+            // From outside, with the source address preserved.
             assert_eq!(outside.ask(HOST.into(), 8080).unwrap(), ("web".into(), OUTSIDE.to_string()));
             let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
             for place in [HOST.into(), loopback, gateway, IpAddr::V4(Ipv4Addr::new(127, 9, 9, 9))] {
@@ -82,7 +82,7 @@ fn a_published_port_answers_from_everywhere() {
                     assert_eq!(machine.ask(place, 8080).unwrap().0, "web", "from {name} by {place}");
                 }
             }
-            // A container's own loopback is its own.
+            // A container's loopback is separate from the host's.
             assert!(near.is_refused(loopback, 8080));
             networks.remove_all().await.unwrap();
             assert!(outside.is_refused(HOST.into(), 8080));
@@ -118,7 +118,7 @@ fn a_shared_port_is_balanced_over_those_that_are_ready() {
             answers.sort();
             answers
         };
-        // That 120 draws miss one of three is less likely than 1 in 10^20.
+        // The chance that 120 connections miss one of three backends is below 1 in 10^20.
         let mut seen = answers(120);
         seen.dedup();
         assert_eq!(seen, ["one", "three", "two"]);
@@ -143,13 +143,13 @@ fn a_shared_port_is_balanced_over_those_that_are_ready() {
 }
 
 #[test]
-fn a_client_over_udp_follows_the_port_to_its_next_server() {
+fn udp_client_follows_the_port_to_its_next_backend() {
     on_a_host(async |_host, outside| {
         let root = tempfile::tempdir().unwrap();
         let networks = networks(root.path()).await;
         let binding = PortBinding { protocol: Protocol::Udp, container_port: 53, ..port(5353, false) };
         let socket = outside.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
-        // From the first network on the kernel tracks what is sent to the host.
+        // Once a network exists, the kernel tracks packets sent to the host.
         networks.create_network("default").await.unwrap();
         for id in ["one", "two"] {
             socket.send_to(b"to nobody", (HOST, 5353)).unwrap();
@@ -158,7 +158,7 @@ fn a_client_over_udp_follows_the_port_to_its_next_server() {
             assert_eq!(ask_udp(&socket, HOST.into(), 5353).unwrap(), (id.to_owned(), OUTSIDE.to_string()));
             networks.detach(id).await.unwrap();
         }
-        // One that is not ready any more is sent nothing, whoever was its client.
+        // A backend that is no longer ready gets nothing, not even from existing clients.
         let shared = PortBinding { shared: true, ..binding };
         let mut machines = Vec::new();
         for id in ["three", "four"] {
@@ -173,13 +173,13 @@ fn a_client_over_udp_follows_the_port_to_its_next_server() {
     });
 }
 
-/// As Docker leaves a host.
+/// The ruleset that Docker leaves on a host.
 const DROPPING: &str = "table ip filter {
     chain FORWARD { type filter hook forward priority filter; policy drop; ip saddr 203.0.113.0/24 drop comment \"theirs\"; }
 }";
 
 #[test]
-fn a_firewall_that_drops_what_it_does_not_know_lets_containers_through() {
+fn firewall_with_a_drop_policy_lets_containers_through() {
     on_a_host(async |host, outside| {
         set_bridge_filtering(true);
         nft(&host, &["-f", "-"], DROPPING);
@@ -193,7 +193,7 @@ fn a_firewall_that_drops_what_it_does_not_know_lets_containers_through() {
         assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "one");
         assert_eq!(one.ask(address(&at_two), 80).unwrap().0, "two");
         assert_eq!(networks.warnings(), Vec::<String>::new());
-        // Said once, and again where the firewall was made anew.
+        // The rules are added once, and again after the firewall is recreated.
         let after = nft(&host, &["list", "table", "ip", "filter"], "");
         networks.reconcile().await.unwrap();
         assert_eq!(nft(&host, &["list", "table", "ip", "filter"], ""), after);
@@ -208,7 +208,7 @@ fn a_firewall_that_drops_what_it_does_not_know_lets_containers_through() {
         networks.detach("two").await.unwrap();
         networks.remove_network("default").await.unwrap();
         assert_eq!(nft(&host, &["list", "table", "ip", "filter"], ""), before, "of ours nothing is left");
-        // Somebody's own table is somebody's own decision.
+        // A user's own table is left alone.
         nft(&host, &["-f", "-"], "table inet mine { chain f { type filter hook forward priority 0; policy drop; }; }");
         networks.create_network("default").await.unwrap();
         assert!(networks.warnings()[0].contains("`inet mine f`"), "{:?}", networks.warnings());
@@ -218,9 +218,9 @@ fn a_firewall_that_drops_what_it_does_not_know_lets_containers_through() {
 }
 
 #[test]
-fn a_host_that_was_no_router_passes_nothing_on_for_its_neighbours() {
+fn host_that_was_not_a_router_does_not_forward_for_neighbours() {
     on_a_host(async |host, outside| {
-        // Behind the host, by another link of it.
+        // A machine behind the host, on another link.
         let behind = Machine::new();
         let far = Ipv4Addr::new(198, 51, 100, 2);
         let link = Rtnetlink::open_in(&host.netns).unwrap();
@@ -245,7 +245,7 @@ fn a_host_that_was_no_router_passes_nothing_on_for_its_neighbours() {
             assert_eq!(outside.is_refused(far.into(), 80), !was_router, "was a router: {was_router}");
             assert_eq!(outside.ask(HOST.into(), 8080).unwrap().0, "one");
             assert_eq!(one.ask(far.into(), 80).unwrap().0, "behind");
-            // The next daemon finds what this one has switched on.
+            // The next daemon finds forwarding already enabled by this one.
             drop(networks);
             let networks = crate::machines::networks(root.path()).await;
             networks.adopt(&["one".to_owned()]).await.unwrap();

@@ -1,4 +1,4 @@
-//! Network namespaces as hosts, with upstream name servers and clients.
+//! Network namespaces as hosts, with upstream DNS servers and clients.
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "only tests call these; what fails here fails the test")]
 
 use std::collections::HashMap;
@@ -19,16 +19,16 @@ use stack_network::dns::{Directory, NAME_SERVER, NameServers, NameServersConfig}
 
 use crate::namespace;
 
-/// How long anything may take that should take no time at all.
+/// Timeout for operations that should be instant.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 
-/// A network namespace. It is gone when the last socket and handle in it is.
+/// A network namespace. It is destroyed with its last socket and handle.
 pub struct Machine {
     pub netns: File,
 }
 
 impl Machine {
-    /// With its loopback interface up.
+    /// Creates a namespace with its loopback interface up.
     pub async fn new() -> Self {
         let machine = Self { netns: namespace::make() };
         machine.route().set_up("lo").unwrap();
@@ -39,7 +39,7 @@ impl Machine {
         Rtnetlink::open_in(&self.netns).unwrap()
     }
 
-    /// Runs something on a thread inside, beside the test's runtime.
+    /// Runs `work` on a thread inside the namespace, without blocking the test's runtime.
     pub async fn run<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let netns = self.netns.try_clone().unwrap();
         let (sender, receiver) = tokio::sync::oneshot::channel();
@@ -50,7 +50,7 @@ impl Machine {
         receiver.await.expect("the thread in the namespace panicked")
     }
 
-    /// A link to another machine.
+    /// Creates a link to another machine.
     pub async fn link(&self, own: Ipv4Addr, other: &Self, theirs: Ipv4Addr) {
         let connection = self.route();
         connection.make_link(&NewLink::veth("up0", "up0", &other.netns)).unwrap();
@@ -62,13 +62,13 @@ impl Machine {
         }
     }
 
-    /// Asks the name server over UDP.
+    /// Queries the DNS server over UDP.
     pub async fn ask(&self, name: &str, record_type: RecordType) -> Message {
         let query = query(name, record_type, None);
         self.run(move || exchange(&query)).await
     }
 
-    /// The addresses that a name has, sorted.
+    /// The sorted addresses of a name.
     pub async fn addresses(&self, name: &str) -> Vec<IpAddr> {
         let mut addresses: Vec<IpAddr> = Vec::new();
         for record_type in [RecordType::A, RecordType::AAAA] {
@@ -78,7 +78,7 @@ impl Machine {
         addresses
     }
 
-    /// What busybox's `nslookup` prints about a name at the name server.
+    /// Runs busybox `nslookup` against the DNS server and returns its output.
     pub async fn nslookup(&self, arguments: &[&str]) -> String {
         let arguments: Vec<String> = arguments.iter().map(|&argument| argument.to_owned()).collect();
         self.run(move || {
@@ -94,7 +94,6 @@ impl Machine {
     }
 }
 
-/// The address in a record.
 pub fn address(record: &Record) -> Option<IpAddr> {
     match &record.data {
         RData::A(address) => Some(IpAddr::V4((*address).into())),
@@ -103,7 +102,7 @@ pub fn address(record: &Record) -> Option<IpAddr> {
     }
 }
 
-/// A question, perhaps with EDNS.
+/// Builds a query, optionally with EDNS.
 pub fn query(name: &str, record_type: RecordType, largest: Option<u16>) -> Message {
     let mut message = Message::new(rand::random(), MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;
@@ -116,7 +115,7 @@ pub fn query(name: &str, record_type: RecordType, largest: Option<u16>) -> Messa
     message
 }
 
-/// Asks 127.0.0.11 over UDP, from the calling thread's namespace.
+/// Queries 127.0.0.11 over UDP, from the calling thread's namespace.
 pub fn exchange(query: &Message) -> Message {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
     socket.connect((NAME_SERVER, 53)).unwrap();
@@ -129,7 +128,7 @@ pub fn exchange(query: &Message) -> Message {
     answer
 }
 
-/// Asks 127.0.0.11 several questions over one TCP connection.
+/// Sends several queries to 127.0.0.11 over one TCP connection.
 pub fn converse(queries: &[Message]) -> Vec<Message> {
     let mut stream = TcpStream::connect((NAME_SERVER, 53)).unwrap();
     stream.set_read_timeout(Some(PATIENCE)).unwrap();
@@ -152,23 +151,23 @@ pub fn read_frame(stream: &mut TcpStream) -> std::io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// How a name server of the world behaves.
+/// The behaviour of a mock upstream server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Manner {
-    /// It answers.
+    /// Responds normally.
     Good,
-    /// It says that it cannot.
+    /// Responds with an error.
     Failing,
-    /// It says nothing.
+    /// Never responds.
     Silent,
-    /// It knows nothing of EDNS.
+    /// Does not support EDNS.
     Old,
-    /// It sends a forged answer, with another id, before its own.
+    /// Sends a spoofed response with a wrong id before the real one.
     Noisy,
 }
 
-/// A name server of the world. It knows `www.example.org` (its own address), `big.example.org` (a long text) and
-/// `slow.example.org` (which it says when it is let); everything else does not exist.
+/// A mock upstream server. It resolves `www.example.org` (its own address), `big.example.org` (a long TXT record) and
+/// `slow.example.org` (after `open_gate`). No other names exist.
 pub struct World {
     asked: Arc<Mutex<HashMap<String, usize>>>,
     over_tcp: Arc<AtomicUsize>,
@@ -219,17 +218,17 @@ impl World {
         world
     }
 
-    /// How often it was asked for a name over UDP.
+    /// The number of UDP queries received for a name.
     pub fn asked_for(&self, name: &str) -> usize {
         self.asked.lock().unwrap().get(name).copied().unwrap_or(0)
     }
 
-    /// How many TCP connections it got.
+    /// The number of TCP connections received.
     pub fn over_tcp(&self) -> usize {
         self.over_tcp.load(Ordering::SeqCst)
     }
 
-    /// Lets it answer slow questions.
+    /// Releases the responses to slow queries.
     pub fn open_gate(&self) {
         *self.gate.0.lock().unwrap() = true;
         self.gate.1.notify_all();
@@ -240,7 +239,7 @@ fn name_of(query: &Message) -> String {
     query.queries[0].name.to_ascii().to_lowercase()
 }
 
-/// What says how long it holds that there is nothing.
+/// The SOA record that sets the negative caching TTL.
 fn authority() -> Record {
     let zone = Name::from_ascii("example.org.").unwrap();
     let data = SOA::new(zone.clone(), zone.clone(), 1, 60, 60, 60, 60);
@@ -286,7 +285,7 @@ fn answers(query: &Message, manner: Manner, own: Ipv4Addr, limit: usize) -> Vec<
     sent
 }
 
-/// Name servers of a host whose resolver file says this.
+/// DNS servers for a host with this resolv.conf.
 pub fn name_servers(directory: &tempfile::TempDir, resolver_file: &str) -> NameServers {
     let host_file = directory.path().join("resolv.conf");
     std::fs::write(&host_file, resolver_file).unwrap();
@@ -294,7 +293,7 @@ pub fn name_servers(directory: &tempfile::TempDir, resolver_file: &str) -> NameS
     NameServers::new(config, Arc::new(Directory::new()))
 }
 
-/// Runs a test on a machine that is a host, on a thread in its namespace, in a runtime of its own.
+/// Runs a test in its own runtime, on a thread in a host's namespace.
 pub fn on_a_host<F: Future<Output = ()>>(test: impl FnOnce(Machine) -> F + Send) {
     std::thread::scope(|scope| {
         let runner = scope.spawn(|| {

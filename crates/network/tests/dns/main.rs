@@ -1,4 +1,4 @@
-//! The name server with real sockets. Hosts, containers and upstream servers are network namespaces.
+//! Tests of the DNS server with real sockets. Hosts, containers and upstream servers are network namespaces.
 
 mod machines;
 mod names;

@@ -1,4 +1,4 @@
-//! Names of a host's networks, asked for in a container.
+//! Resolution of local names from a container.
 #![expect(clippy::unwrap_used, reason = "only tests call these; what fails here fails the test")]
 
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
@@ -67,7 +67,7 @@ fn a_container_finds_the_names_of_its_networks_and_no_others() {
         let printed = one.nslookup(&["10.5.0.2"]).await;
         assert!(printed.contains("web.front"), "{printed}");
 
-        // Names and networks that come and go are seen by the next question.
+        // The next query sees added and removed names and networks.
         names.withdraw(Layer::Cluster, "front");
         assert_eq!(one.addresses("web.").await, parsed(&["10.5.0.2", "fd00::2"]));
         assert!(servers.update("one", client(&["back"])));
@@ -78,7 +78,7 @@ fn a_container_finds_the_names_of_its_networks_and_no_others() {
 }
 
 #[test]
-fn several_addresses_take_turns() {
+fn multiple_addresses_are_returned_round_robin() {
     on_a_host(|_host| async {
         let directory = tempfile::tempdir().unwrap();
         let servers = name_servers(&directory, "");
@@ -99,12 +99,12 @@ fn several_addresses_take_turns() {
 }
 
 #[test]
-fn the_containers_own_program_may_serve_names_too() {
+fn container_can_run_its_own_dns_server() {
     on_a_host(|_host| async {
         let directory = tempfile::tempdir().unwrap();
         let servers = name_servers(&directory, "");
         servers.directory().publish(Layer::Host, network("front", vec![endpoint(&["web"], &["10.5.0.2"])]));
-        // Before the name server is there, and after.
+        // Bind both before and after the embedded server starts.
         for address in [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST] {
             for before in [true, false] {
                 let container = Machine::new().await;
@@ -118,7 +118,7 @@ fn the_containers_own_program_may_serve_names_too() {
                 assert_eq!(container.addresses("web.").await, parsed(&["10.5.0.2"]), "{address} {before}");
                 let over_tcp = container.run(|| converse(&[query("web.", RecordType::A, None)])).await;
                 assert_eq!(over_tcp[0].answers.len(), 1);
-                // And its own is reached where it listens.
+                // The container's own server is reachable at its address.
                 let heard = container
                     .run(move || {
                         let asking = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
@@ -137,7 +137,7 @@ fn the_containers_own_program_may_serve_names_too() {
 }
 
 #[test]
-fn an_answer_that_is_too_large_for_udp_is_whole_over_tcp() {
+fn response_too_large_for_udp_is_complete_over_tcp() {
     on_a_host(|_host| async {
         let directory = tempfile::tempdir().unwrap();
         let servers = name_servers(&directory, "");
@@ -164,7 +164,7 @@ fn an_answer_that_is_too_large_for_udp_is_whole_over_tcp() {
 }
 
 #[test]
-fn what_is_no_question_does_no_harm() {
+fn invalid_packets_are_harmless() {
     on_a_host(|_host| async {
         let directory = tempfile::tempdir().unwrap();
         let servers = name_servers(&directory, "");
@@ -184,7 +184,7 @@ fn what_is_no_question_does_no_harm() {
                 socket.send(&cut).unwrap();
                 let mut codes = Vec::new();
                 let mut buffer = [0; 512];
-                // What has a header's length and is no answer is told what it is: the zeros and the cut question.
+                // Non-responses with a full header get an error: here the zeros and the truncated query.
                 for _ in 0..2 {
                     let length = socket.recv(&mut buffer).unwrap();
                     codes.push(Message::from_vec(&buffer[..length]).unwrap().metadata.response_code);
@@ -198,7 +198,7 @@ fn what_is_no_question_does_no_harm() {
 }
 
 #[test]
-fn a_container_that_is_gone_leaves_nothing() {
+fn stopped_container_leaks_nothing() {
     on_a_host(|_host| async {
         let directory = tempfile::tempdir().unwrap();
         let servers = name_servers(&directory, "");
@@ -208,7 +208,7 @@ fn a_container_that_is_gone_leaves_nothing() {
         servers.stop("one");
         assert!(servers.served().is_empty());
         assert!(!servers.update("one", client(&[])));
-        // Its tasks end at their next turn, and the sockets with them.
+        // The tasks end when next polled, which closes the sockets.
         let deadline = tokio::time::Instant::now() + crate::machines::PATIENCE;
         loop {
             let listening = container.run(|| std::fs::read_to_string("/proc/thread-self/net/udp").unwrap()).await;

@@ -26,12 +26,12 @@ fn client() -> Client {
 }
 
 #[test]
-fn a_question_that_is_asked_while_nobody_serves_is_answered_afterwards() {
+fn query_during_a_restart_is_answered_afterwards() {
     on_a_host(|_host| async {
         let directory = tempfile::tempdir().unwrap();
         let container = Machine::new().await;
         let sockets = Sockets::open(&container.netns).unwrap();
-        // What a container's shim would hold.
+        // A container's shim would hold these.
         let kept = sockets.descriptors().map(|socket| socket.try_clone_to_owned().unwrap());
         let servers = name_servers(&directory, "");
         servers.directory().publish(Layer::Host, names());
@@ -79,11 +79,11 @@ fn a_question_that_is_asked_while_nobody_serves_is_answered_afterwards() {
 }
 
 #[test]
-fn a_container_whose_sockets_nobody_kept_is_served_anew() {
+fn container_without_kept_sockets_is_served_again() {
     on_a_host(|_host| async {
         let directory = tempfile::tempdir().unwrap();
         let container = Machine::new().await;
-        // A program that keeps its socket: the kernel remembers where its questions went.
+        // This client keeps its socket, so conntrack remembers the old destination.
         let asking = container
             .run(|| {
                 let socket = UdpSocket::bind("0.0.0.0:0").unwrap();
@@ -96,7 +96,7 @@ fn a_container_whose_sockets_nobody_kept_is_served_anew() {
             let servers = name_servers(&directory, "");
             servers.directory().publish(Layer::Host, names());
             servers.serve("one", &container.netns, client()).await.unwrap();
-            // The same container once more, as after a failed attempt.
+            // Serve the same container again, as after a failed attempt.
             servers.serve("one", &container.netns, client()).await.unwrap();
             assert_eq!(container.addresses("web.").await.len(), 1);
             let asking = asking.try_clone().unwrap();

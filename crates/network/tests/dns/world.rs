@@ -1,4 +1,4 @@
-//! Queries for names of upstream servers.
+//! Queries that are forwarded to upstream servers.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -21,7 +21,7 @@ fn only(address: Ipv4Addr) -> Vec<IpAddr> {
 }
 
 #[test]
-fn a_server_on_the_hosts_loopback_is_asked_on_the_host() {
+fn loopback_upstream_is_queried_from_the_host_namespace() {
     on_a_host(|host| async move {
         let directory = tempfile::tempdir().unwrap();
         let world = World::start(&host, LOOPBACK, Manner::Good).await;
@@ -31,7 +31,7 @@ fn a_server_on_the_hosts_loopback_is_asked_on_the_host() {
         assert_eq!(container.addresses("www.example.org.").await, only(LOOPBACK));
         let printed = container.nslookup(&["www.example.org"]).await;
         assert!(printed.contains("127.0.0.53"), "{printed}");
-        // From memory since the first time, in any case.
+        // Served from the cache, regardless of letter case.
         assert_eq!(container.addresses("WWW.Example.ORG.").await, only(LOOPBACK));
         assert_eq!(world.asked_for("www.example.org."), 2, "once for A and once for AAAA");
         let absent = container.ask("nothing.example.org.", RecordType::A).await;
@@ -43,7 +43,7 @@ fn a_server_on_the_hosts_loopback_is_asked_on_the_host() {
 }
 
 #[test]
-fn the_containers_own_servers_are_asked_from_its_namespace() {
+fn container_upstreams_are_queried_from_its_namespace() {
     on_a_host(|_host| async move {
         let directory = tempfile::tempdir().unwrap();
         let servers = name_servers(&directory, "nameserver 192.0.2.77\n");
@@ -59,14 +59,14 @@ fn the_containers_own_servers_are_asked_from_its_namespace() {
 }
 
 #[test]
-fn one_server_after_the_other_is_asked() {
+fn upstream_servers_are_tried_in_order() {
     on_a_host(|host| async move {
         let at = |last| Ipv4Addr::new(127, 0, 1, last);
         let failing = World::start(&host, at(1), Manner::Failing).await;
         let silent = World::start(&host, at(2), Manner::Silent).await;
         let good = World::start(&host, at(3), Manner::Good).await;
         let directory = tempfile::tempdir().unwrap();
-        // Nobody listens on the first one.
+        // Nothing listens on the first address.
         let file = "nameserver 127.0.1.9\nnameserver 127.0.1.1\nnameserver 127.0.1.2\nnameserver 127.0.1.3\n";
         let servers = name_servers(&directory, file);
         let container = Machine::new().await;
@@ -74,7 +74,7 @@ fn one_server_after_the_other_is_asked() {
         let first = container.ask("www.example.org.", RecordType::A).await;
         assert_eq!(first.answers.iter().filter_map(crate::machines::address).collect::<Vec<_>>(), only(at(3)));
         assert_eq!((failing.asked_for("www.example.org."), silent.asked_for("www.example.org.")), (1, 1));
-        // The one that said nothing is not asked again at once.
+        // The unresponsive server is not retried immediately.
         container.ask("big.example.org.", RecordType::A).await;
         assert_eq!(silent.asked_for("big.example.org."), 0);
         assert_eq!(good.asked_for("big.example.org."), 1);
@@ -82,7 +82,7 @@ fn one_server_after_the_other_is_asked() {
 }
 
 #[test]
-fn where_no_server_answers_the_client_is_told() {
+fn client_gets_an_error_if_no_server_responds() {
     on_a_host(|host| async move {
         let _failing = World::start(&host, LOOPBACK, Manner::Failing).await;
         let directory = tempfile::tempdir().unwrap();
@@ -92,7 +92,7 @@ fn where_no_server_answers_the_client_is_told() {
         let answer = container.ask("www.example.org.", RecordType::A).await;
         assert_eq!(answer.metadata.response_code, ResponseCode::ServFail);
         assert_eq!(servers.metrics().failures.get(), 1);
-        // An internal network's container asks nobody.
+        // A container on an internal network has no upstream.
         assert!(servers.update("one", client(Upstream::Nobody)));
         let answer = container.ask("www.example.org.", RecordType::A).await;
         assert_eq!(answer.metadata.response_code, ResponseCode::NXDomain);
@@ -101,7 +101,7 @@ fn where_no_server_answers_the_client_is_told() {
 }
 
 #[test]
-fn large_answers_come_over_tcp_and_are_handed_on() {
+fn large_responses_are_fetched_over_tcp_and_relayed() {
     on_a_host(|host| async move {
         let world = World::start(&host, LOOPBACK, Manner::Good).await;
         let directory = tempfile::tempdir().unwrap();
@@ -121,7 +121,7 @@ fn large_answers_come_over_tcp_and_are_handed_on() {
 }
 
 #[test]
-fn servers_from_before_edns_and_forged_answers_are_dealt_with() {
+fn non_edns_servers_and_spoofed_responses_are_handled() {
     on_a_host(|host| async move {
         for manner in [Manner::Old, Manner::Noisy] {
             let _world =
@@ -139,7 +139,7 @@ fn servers_from_before_edns_and_forged_answers_are_dealt_with() {
 const HOST_LOOPBACK: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 54);
 
 #[test]
-fn the_same_question_goes_out_once_and_too_many_are_refused() {
+fn identical_queries_are_coalesced_and_excess_ones_refused() {
     on_a_host(|host| async move {
         let world = World::start(&host, LOOPBACK, Manner::Good).await;
         let directory = tempfile::tempdir().unwrap();
@@ -162,7 +162,7 @@ fn the_same_question_goes_out_once_and_too_many_are_refused() {
                     codes.push(answer.metadata.response_code);
                 }
             };
-            // Those beyond the limit are answered at once, the others when the gate opens.
+            // Queries over the limit are answered immediately, the others when the gate opens.
             take(&mut codes, 44);
             (socket, codes)
         });
@@ -188,7 +188,7 @@ fn the_same_question_goes_out_once_and_too_many_are_refused() {
 }
 
 #[test]
-fn a_resolver_file_that_changes_is_read_again() {
+fn changed_resolv_conf_is_reloaded() {
     on_a_host(|host| async move {
         let _first = World::start(&host, LOOPBACK, Manner::Good).await;
         let _second = World::start(&host, HOST_LOOPBACK, Manner::Good).await;

@@ -7,7 +7,7 @@ use std::os::fd::AsFd as _;
 
 use nix::sched::{CloneFlags, setns, unshare};
 
-/// A new one. It is gone with the last handle and socket in it.
+/// Creates a namespace. It is destroyed with its last handle and socket.
 pub fn make() -> File {
     let made = std::thread::spawn(|| {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
@@ -16,12 +16,12 @@ pub fn make() -> File {
     made.join().unwrap()
 }
 
-/// Moves this thread into one.
+/// Moves the calling thread into a namespace.
 pub fn enter(netns: &File) {
     setns(netns.as_fd(), CloneFlags::CLONE_NEWNET).unwrap();
 }
 
-/// Runs something on a thread inside. A panic there is one here.
+/// Runs `work` on a thread inside a namespace, propagating panics.
 pub fn run<T: Send>(netns: &File, work: impl FnOnce() -> T + Send) -> T {
     let inside = || {
         enter(netns);

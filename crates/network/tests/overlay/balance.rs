@@ -1,4 +1,4 @@
-//! Virtual addresses of services.
+//! Service VIPs.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -24,14 +24,14 @@ fn three() -> (Cluster, [Machine; 3]) {
 }
 
 #[test]
-fn each_backend_gets_its_share_and_sees_who_asks() {
+fn each_backend_gets_its_share_and_sees_the_client_address() {
     let (cluster, [one, ..]) = three();
     let net = &cluster.networks["app"];
     for (service, own) in [(net.ipv4(SERVICE), net.ipv4(1)), (net.ipv6(SERVICE), net.ipv6(1))] {
         let mut answers = BTreeMap::new();
         for _ in 0..150 {
             let (name, seen) = one.ask(service, 80).unwrap();
-            // Also the one that asks is among them: a connection to itself.
+            // The client is itself a backend, so it also connects to itself.
             assert_eq!(seen, own.to_string());
             *answers.entry(name).or_insert(0) += 1;
         }
@@ -50,7 +50,7 @@ fn a_task_that_is_drained_keeps_its_connections_and_gets_no_new_ones() {
     let service = cluster.networks["app"].ipv4(SERVICE);
     let mut held: Vec<_> = (0..30).map(|_| one.open(service, 80).unwrap()).collect();
     assert!(held.iter().any(|((name, _), _)| name == "task2"));
-    // Sockets of clients that stay, as those of resolvers and of loggers do.
+    // Long-lived client sockets, as resolvers and loggers have.
     let sockets: Vec<_> = (0..30).map(|_| one.udp(service)).collect();
     for socket in &sockets {
         ask_udp(socket, service, 80, 10).unwrap();
@@ -61,7 +61,7 @@ fn a_task_that_is_drained_keeps_its_connections_and_gets_no_new_ones() {
     for _ in 0..30 {
         assert_ne!(one.ask(service, 80).unwrap().0, "task2");
     }
-    // Over UDP there is no connection to be kept.
+    // UDP has no connections to drain.
     for socket in &sockets {
         assert_ne!(ask_udp(socket, service, 80, 10).unwrap().0, "task2");
     }
@@ -69,7 +69,7 @@ fn a_task_that_is_drained_keeps_its_connections_and_gets_no_new_ones() {
 }
 
 #[test]
-fn without_a_backend_connections_are_refused_at_once_and_with_one_again_they_are_not() {
+fn connections_are_refused_only_while_there_is_no_backend() {
     let (mut cluster, [one, ..]) = three();
     let net = cluster.networks["app"].clone();
     cluster.serve("app", SERVICE, &[]);
@@ -124,7 +124,7 @@ fn a_client_of_a_sticky_service_stays_with_its_task() {
         for _ in 0..20 {
             assert_eq!(one.ask(service, 80).unwrap().0, first);
         }
-        // Another task that comes and goes is not of interest.
+        // Adding and removing another task has no effect.
         let other = if first == "task3" { 2 } else { 3 };
         cluster.serve("app", SERVICE, if other == 3 { &[1, 2] } else { &[1, 3] });
         cluster.tell();
@@ -160,7 +160,7 @@ fn no_connection_fails_while_the_backends_change() {
     cluster.remove();
 }
 
-/// Said in one transaction, which is one message of more than a megabyte.
+/// Applied in one transaction, a message of more than a megabyte.
 #[test]
 fn a_host_has_thousands_of_services() {
     const COUNT: u32 = 5_000;
@@ -171,13 +171,13 @@ fn a_host_has_thousands_of_services() {
     let host = cluster.host(1);
     let mut value = cluster.value(1);
     let network = value.networks.get_mut("front").unwrap();
-    // As large a subnet as so many need, of which the others' addresses are part.
+    // A subnet large enough for all services, which contains the other addresses.
     network.addresses = vec!["10.77.1.201/8".parse().unwrap()];
     let address = |number: u32| IpAddr::V4(Ipv4Addr::from_bits(0x0a80_0000 + number));
     network.services = (0..COUNT)
         .map(|number| VirtualService {
             addresses: vec![address(number * 4)],
-            // The last one is the only one that is there.
+            // Only the last service has a real backend.
             backends: if number + 1 == COUNT {
                 vec![network_task()]
             } else {

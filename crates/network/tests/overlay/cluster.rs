@@ -14,39 +14,38 @@ use stack_oci::Protocol;
 
 use crate::machines::Machine;
 
-/// One host.
 pub struct Host {
     pub number: u8,
     pub machine: Machine,
     pub overlay: Overlay,
 }
 
-/// All hosts, the switch between them and what was decided.
+/// All hosts, the switch between them, and the desired state.
 pub struct Cluster {
     pub hosts: Vec<Host>,
     pub switch: Machine,
     pub networks: BTreeMap<String, Decided>,
     ipv6_underlay: bool,
-    /// Hosts reach each other by addresses that the switch translates: none of them has its own.
+    /// The switch applies NAT, so no host has the address that the others use for it.
     translated: bool,
 }
 
-/// What was decided of a network.
+/// The desired state of a network.
 #[derive(Default, Clone)]
 pub struct Decided {
     pub number: u8,
     pub internal: bool,
     pub ipv6: bool,
     pub without_ipv4: bool,
-    /// Number of a task to its host.
+    /// Maps task numbers to hosts.
     pub tasks: BTreeMap<u8, u8>,
-    /// Number of a service to its tasks.
+    /// Maps service numbers to tasks.
     pub services: BTreeMap<u8, BTreeSet<u8>>,
-    /// Those services that keep a client with one task.
+    /// The services that pin each client to one task.
     pub sticky: BTreeSet<u8>,
-    /// Published port to its service.
+    /// Maps published ports to services.
     pub published: BTreeMap<(Protocol, u16), u8>,
-    /// Published ports that are on one address of the hosts alone.
+    /// Published ports that are restricted to one host address.
     pub only_on: BTreeMap<u16, IpAddr>,
 }
 
@@ -92,7 +91,7 @@ impl Cluster {
         Self { hosts, switch, networks: BTreeMap::new(), ipv6_underlay, translated: false }
     }
 
-    /// Hosts with private addresses that are translated to public ones and back, one to one, as clouds do it.
+    /// Hosts with private addresses behind one-to-one NAT, as in clouds.
     pub fn behind_translation(count: u8) -> Self {
         let cluster = Self { translated: true, ..Self::new(count) };
         cluster.switch.command("ip", &["address", "add", "192.0.2.254/24", "dev", "switch"]);
@@ -123,13 +122,13 @@ impl Cluster {
         self.hosts.iter().find(|host| host.number == number).unwrap()
     }
 
-    /// A network on every host.
+    /// Adds a network to every host.
     pub fn network(&mut self, name: &str, number: u8, ipv6: bool) -> &mut Decided {
         self.networks.insert(name.to_owned(), Decided { number, ipv6, ..Decided::default() });
         self.networks.get_mut(name).unwrap()
     }
 
-    /// What one host is told.
+    /// The desired networks of one host.
     pub fn value(&self, host: u8) -> Overlays {
         let networks = self.networks.iter().map(|(name, decided)| (name.clone(), self.told(host, name, decided)));
         Overlays { networks: networks.collect() }
@@ -185,7 +184,7 @@ impl Cluster {
         }
     }
 
-    /// Tells every host, which must do it all.
+    /// Applies the desired state on every host, which must succeed.
     pub fn tell(&self) {
         std::thread::scope(|scope| {
             for host in &self.hosts {
@@ -200,34 +199,34 @@ impl Cluster {
         host.machine.wait(|| host.overlay.set(value)).unwrap();
     }
 
-    /// A machine on the hosts' link that is no host.
+    /// A machine on the underlay link that is not a cluster host.
     pub fn outside(&self) -> Machine {
         host(OUTSIDE, &self.switch).machine
     }
 
-    /// Its addresses, IPv4 first.
+    /// The outside machine's addresses, IPv4 first.
     pub fn outside_addresses(&self) -> [IpAddr; 2] {
         self.host_addresses(OUTSIDE)
     }
 
-    /// The addresses of a host on the hosts' link, IPv4 first.
+    /// A host's underlay addresses, IPv4 first.
     pub fn host_addresses(&self, number: u8) -> [IpAddr; 2] {
         [underlay_ipv4(number).into(), underlay_ipv6(number).into()]
     }
 
-    /// Ends what runs on a host and starts it anew; all that it made stays.
+    /// Simulates a daemon restart on a host. Its kernel state stays.
     pub fn restart(&mut self, number: u8) {
         let host = self.hosts.iter_mut().find(|host| host.number == number).unwrap();
         host.overlay = host.machine.run(|| Overlay::open(OverlayConfig::default()).unwrap());
     }
 
-    /// Looks at one host and makes right what is not.
+    /// Reconciles one host.
     pub fn reconcile(&self, number: u8) -> Reconciled {
         let host = self.host(number);
         host.machine.wait(|| host.overlay.reconcile()).unwrap()
     }
 
-    /// Puts a task on another host, or on none, in what was decided.
+    /// Moves a task to a host, or to none, in the desired state.
     pub fn place(&mut self, network: &str, task: u8, host: Option<u8>) {
         let tasks = &mut self.networks.get_mut(network).unwrap().tasks;
         match host {
@@ -241,7 +240,7 @@ impl Cluster {
         self.networks.get_mut(network).unwrap().services.insert(service, tasks.iter().copied().collect());
     }
 
-    /// Takes a task off its networks and ends it.
+    /// Detaches a task from its networks and stops it.
     pub fn stop(&self, host: u8, task: u8, machine: Machine) {
         drop(machine);
         let host = self.host(host);
@@ -275,7 +274,7 @@ impl Cluster {
         machine
     }
 
-    /// Removes all that the hosts made, and sees that it is gone.
+    /// Removes everything that the hosts created, and checks that it is gone.
     pub fn remove(&self) {
         for host in &self.hosts {
             host.machine.wait(|| host.overlay.remove_all()).unwrap();
@@ -291,7 +290,7 @@ pub fn underlay_ipv4(host: u8) -> Ipv4Addr {
     Ipv4Addr::new(192, 0, 2, host)
 }
 
-/// Where others reach a host whose address is translated.
+/// The public address of a host behind NAT.
 pub fn public_ipv4(host: u8) -> Ipv4Addr {
     Ipv4Addr::new(203, 0, 113, host)
 }
@@ -324,7 +323,7 @@ fn host(number: u8, switch: &Machine) -> Host {
     Host { number, machine, overlay }
 }
 
-/// The names of the links of a machine, its loopback and the one between hosts left out.
+/// A machine's link names, except loopback and the underlay link.
 pub fn links(machine: &Machine) -> Vec<String> {
     machine.wait(|| async {
         let links = Rtnetlink::open().unwrap().links().unwrap();

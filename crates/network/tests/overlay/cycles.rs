@@ -1,5 +1,5 @@
-//! Random deploys, scaling and removals from a seed. After each step, the kernel of every host has exactly the desired state, and
-//! names, virtual addresses and published ports reach exactly the running tasks.
+//! Seeded random deploys, scaling and removals. After each step, every host's kernel has exactly the desired state, and
+//! names, VIPs and published ports reach exactly the running tasks.
 #![expect(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,18 +18,19 @@ use crate::names::Names;
 
 const HOSTS: u8 = 3;
 const NETWORKS: [&str; 3] = ["app", "shop", "mail"];
-/// The most tasks that live at once. Each has a machine, which serves whatever network it is on.
+/// Maximum number of concurrent tasks. Each has a machine, which serves on any network it joins.
 const TASKS: u8 = 12;
 const SERVICES: [u8; 2] = [100, 101];
-/// For each of the two that run side by side. `STACK_TEST_CYCLES` plays more, `STACK_TEST_SEED` others.
+/// Cycles for each of the two parallel tests. `STACK_TEST_CYCLES` and `STACK_TEST_SEED` override the count and the
+/// seed.
 const CYCLES: u64 = 150;
-/// Whoever is one of up to twelve and is not met in so many random turns is not there: 12 · (11/12)^300 < 10^-10.
+/// Enough random requests to hit each of up to twelve tasks: 12 · (11/12)^300 < 10^-10.
 const TURNS: u32 = 300;
 
 struct World {
     cluster: Cluster,
     outside: Machine,
-    /// By the task's number.
+    /// By task number.
     machines: BTreeMap<u8, Machine>,
     names: Names,
     random: StdRng,
@@ -59,7 +60,7 @@ impl World {
         (1..=TASKS).filter(|task| !busy.contains(task)).choose(&mut self.random)
     }
 
-    /// Starts a task of a service on any host, and lets it serve.
+    /// Starts a task on a random host and adds it to a service.
     fn start(&mut self, network: &str, service: u8) {
         let Some(task) = self.free_task() else { return };
         let at = self.random.random_range(1..=HOSTS);
@@ -75,7 +76,7 @@ impl World {
         self.cluster.tell();
     }
 
-    /// Takes a task out of its service, and then away.
+    /// Removes a task from its service, then stops it.
     fn stop(&mut self, network: &str, task: u8) {
         let decided = self.cluster.networks.get_mut(network).unwrap();
         for tasks in decided.services.values_mut() {
@@ -122,7 +123,7 @@ impl World {
         }
     }
 
-    /// A new task takes the place of an old one, as in an update.
+    /// Replaces a task with a new one, as in a rolling update.
     fn replace(&mut self, network: &str) {
         let services = self.cluster.networks[network].services.clone();
         let all = services.iter().flat_map(|(service, tasks)| tasks.iter().map(move |task| (*service, *task)));
@@ -140,7 +141,7 @@ impl World {
         self.cluster.tell();
     }
 
-    /// Does something on a network: which, and what.
+    /// Performs a random action. Returns the network and the action.
     fn turn(&mut self) -> (&'static str, &'static str) {
         let network = NETWORKS.into_iter().choose(&mut self.random).unwrap();
         if !self.cluster.networks.contains_key(network) {
@@ -164,7 +165,7 @@ impl World {
         (network, done)
     }
 
-    /// Everybody who answers there, which must be these.
+    /// Asserts that exactly these tasks respond at the address.
     fn answers(&self, who: &Machine, address: IpAddr, port: u16, tasks: &BTreeSet<u8>, what: &str) {
         let wanted: BTreeSet<String> = tasks.iter().map(|task| format!("task{task}")).collect();
         let mut met = BTreeSet::new();
@@ -186,13 +187,13 @@ impl World {
         panic!("{what}: only {met:?} of {wanted:?} answer");
     }
 
-    /// The kernels of all hosts, and who answers on the network that was changed.
+    /// Checks every host's kernel state, and which tasks respond on the changed network.
     fn check(&mut self, changed: &str, what: &str) {
         std::thread::scope(|scope| {
             for number in 1..=HOSTS {
                 let cluster = &self.cluster;
                 scope.spawn(move || {
-                    // It looks at the kernel: what it would change is what differs.
+                    // Reconciliation reads the kernel, so any change that it makes is a mismatch.
                     assert_eq!(cluster.reconcile(number), Reconciled::default(), "{what}: host {number}");
                 });
             }
@@ -215,7 +216,7 @@ impl World {
                 }
                 let port = port(network, *service);
                 let is_published = network.published.contains_key(&(Protocol::Tcp, port));
-                // The host's own come first.
+                // Local tasks take precedence.
                 let here = tasks.iter().copied().filter(|task| network.tasks[task] == at).collect::<BTreeSet<u8>>();
                 let tasks = match (is_published, here.is_empty()) {
                     (false, _) => BTreeSet::new(),
@@ -248,11 +249,11 @@ fn cycles(seed: u64) {
 }
 
 #[test]
-fn after_each_change_every_host_has_what_was_decided_and_nothing_else() {
+fn hosts_match_the_desired_state_after_each_change() {
     cycles(1);
 }
 
 #[test]
-fn after_each_change_of_another_order_too() {
+fn hosts_match_the_desired_state_with_another_seed() {
     cycles(2);
 }

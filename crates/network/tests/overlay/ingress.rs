@@ -10,7 +10,7 @@ use crate::machines::{Machine, ask_udp, wait_until};
 
 const SERVICE: u8 = 100;
 
-/// Two hosts with one task on the first, and a machine outside.
+/// Two hosts with one task on the first, and an outside machine.
 fn published() -> (Cluster, Machine, Machine) {
     let mut cluster = Cluster::new(2);
     let net = cluster.network("app", 1, true);
@@ -24,7 +24,7 @@ fn published() -> (Cluster, Machine, Machine) {
 }
 
 #[test]
-fn a_task_on_the_host_sees_the_client_and_one_elsewhere_the_host() {
+fn local_task_sees_the_client_address_and_remote_task_the_host_address() {
     let (cluster, task, outside) = published();
     let net = &cluster.networks["app"];
     let client = cluster.outside_addresses();
@@ -39,7 +39,7 @@ fn a_task_on_the_host_sees_the_client_and_one_elsewhere_the_host() {
             assert_eq!(outside.ask_udp(host, 8080, 2000).unwrap(), ("task1".into(), seen.to_string()));
         }
     }
-    // From the hosts themselves, and from a task by its own host.
+    // From the hosts themselves, and from a task via its own host.
     for host in [1, 2] {
         let machine = &cluster.host(host).machine;
         assert_eq!(machine.ask(underlay_ipv4(host).into(), 8080).unwrap().0, "task1");
@@ -52,7 +52,7 @@ fn a_task_on_the_host_sees_the_client_and_one_elsewhere_the_host() {
 }
 
 #[test]
-fn a_published_port_goes_where_its_tasks_are_and_is_refused_without_any() {
+fn published_port_follows_its_tasks_and_is_refused_without_any() {
     let (mut cluster, task, outside) = published();
     cluster.place("app", 2, Some(2));
     cluster.serve("app", SERVICE, &[1, 2]);
@@ -78,7 +78,7 @@ fn a_published_port_goes_where_its_tasks_are_and_is_refused_without_any() {
 }
 
 #[test]
-fn a_client_that_keeps_its_socket_is_sent_to_who_serves_now() {
+fn active_udp_client_is_moved_to_the_current_task() {
     let (mut cluster, _task, outside) = published();
     cluster.place("app", 2, Some(2));
     cluster.tell();
@@ -90,7 +90,7 @@ fn a_client_that_keeps_its_socket_is_sent_to_who_serves_now() {
         cluster.tell();
         for (host, socket) in &sockets {
             match serving.first() {
-                // An answer of the former one may still be on its way.
+                // A response from the previous task may still be in flight.
                 Some(task) => wait_until("the task answers that serves now", || {
                     ask_udp(socket, *host, 8080, 10).is_ok_and(|(answer, _)| answer == format!("task{task}"))
                 }),
@@ -98,7 +98,7 @@ fn a_client_that_keeps_its_socket_is_sent_to_who_serves_now() {
             }
         }
     }
-    // A connection to a task that is gone ends, and does not hang.
+    // A connection to a removed task is closed instead of hanging.
     let (answer, mut stream) = outside.open(ipv4, 8080).unwrap();
     assert_eq!(answer.0, "task2");
     cluster.stop(2, 2, other);

@@ -13,12 +13,12 @@ use tokio::runtime::Runtime;
 
 use crate::namespace;
 
-/// How long anything may take that should take no time at all.
+/// Timeout for operations that should be instant.
 pub const PATIENCE: Duration = Duration::from_secs(20);
-/// How long to wait for an answer that should not come.
+/// How long to wait for a response that should not arrive.
 const SILENCE: Duration = Duration::from_millis(700);
 
-/// A network namespace. It is gone when the last socket and handle in it is.
+/// A network namespace. It is destroyed with its last socket and handle.
 pub struct Machine {
     pub netns: File,
 }
@@ -28,12 +28,12 @@ impl Machine {
         Self { netns: namespace::make() }
     }
 
-    /// Runs something on a thread inside.
+    /// Runs `work` on a thread inside the namespace.
     pub fn run<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         namespace::run(&self.netns, work)
     }
 
-    /// Runs something asynchronous on a thread inside. What it leaves behind, such as sockets, goes on from one time to the next.
+    /// Runs a future on a thread inside the namespace. The runtime is shared, so sockets and tasks outlive the call.
     pub fn wait<T: Send, F: Future<Output = T>>(&self, work: impl FnOnce() -> F + Send) -> T {
         static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| {
             tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap()
@@ -41,7 +41,7 @@ impl Machine {
         self.run(|| RUNTIME.block_on(work()))
     }
 
-    /// Runs a program inside; it must succeed.
+    /// Runs a command inside the namespace and asserts success.
     pub fn command(&self, program: &str, arguments: &[&str]) -> String {
         self.run(|| {
             let output = Command::new(program).args(arguments).output().unwrap();
@@ -50,7 +50,7 @@ impl Machine {
         })
     }
 
-    /// A server over TCP and UDP, IPv4 and IPv6, that answers with its name and the client's address, and then echoes.
+    /// Starts a dual-stack TCP and UDP server that sends its name and the client's address, and then echoes.
     pub fn serve(&self, name: &str, port: u16) {
         let any = (Ipv6Addr::UNSPECIFIED, port);
         let (listener, socket) = self.run(|| (TcpListener::bind(any).unwrap(), UdpSocket::bind(any).unwrap()));
@@ -72,7 +72,7 @@ impl Machine {
             let mut buffer = vec![0; 65536];
             while let Ok((length, peer)) = socket.recv_from(&mut buffer) {
                 let mut answer = format!("{udp_name} {}\n", peer.ip().to_canonical()).into_bytes();
-                // Something large is sent back whole.
+                // Echo large payloads in full.
                 answer.extend(buffer.get(..length).unwrap_or_default());
                 if socket.send_to(&answer, peer).is_err() {
                     return;
@@ -81,17 +81,17 @@ impl Machine {
         });
     }
 
-    /// Who answers at an address, and as whom it sees us.
+    /// Connects and returns the server's name and the client address that it saw.
     pub fn ask(&self, address: IpAddr, port: u16) -> io::Result<(String, String)> {
         self.connect(address, port, PATIENCE).map(|(answer, _)| answer)
     }
 
-    /// The same, with the connection left open.
+    /// Like `ask`, but also returns the open connection.
     pub fn open(&self, address: IpAddr, port: u16) -> io::Result<((String, String), TcpStream)> {
         self.connect(address, port, PATIENCE)
     }
 
-    /// Whether nobody answers.
+    /// Whether no server responds.
     pub fn is_silent(&self, address: IpAddr, port: u16) -> bool {
         self.connect(address, port, SILENCE).is_err()
     }
@@ -115,14 +115,14 @@ impl Machine {
         self.run(|| UdpSocket::bind(any)).unwrap()
     }
 
-    /// Who answers over UDP from a new socket; a datagram of so many bytes is sent and must come back.
+    /// Like `ask`, over UDP from a new socket. Sends `length` bytes, which must be echoed.
     pub fn ask_udp(&self, address: IpAddr, port: u16, length: usize) -> io::Result<(String, String)> {
         ask_udp(&self.udp(address), address, port, length)
     }
 }
 
-/// Asks over UDP with a socket that stays the same. As every client over UDP it asks again when there is no answer: the first
-/// large datagram to a place behind a smaller MTU is how that is found out.
+/// Sends a UDP request from an existing socket. Retries like any UDP client, since path MTU discovery loses the first
+/// large packet.
 pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16, length: usize) -> io::Result<(String, String)> {
     socket.set_read_timeout(Some(Duration::from_secs(1)))?;
     let sent: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
@@ -144,12 +144,12 @@ pub fn ask_udp(socket: &UdpSocket, address: IpAddr, port: u16, length: usize) ->
     Ok(split(&String::from_utf8_lossy(head)))
 }
 
-/// Whether a connection that was opened still carries data both ways.
+/// Whether an open connection still carries data both ways.
 pub fn still_echoes(stream: &mut TcpStream) -> bool {
     carries(stream, 5)
 }
 
-/// Whether a connection carries so many bytes both ways.
+/// Whether a connection carries `length` bytes both ways.
 pub fn carries(stream: &mut TcpStream, length: usize) -> bool {
     let sent: Vec<u8> = (0..=u8::MAX).cycle().take(length).collect();
     let mut answer = vec![0; length];
@@ -167,7 +167,7 @@ fn split(text: &str) -> (String, String) {
     (name.to_owned(), peer.to_owned())
 }
 
-/// Waits until something holds.
+/// Waits until the condition holds.
 pub fn wait_until(what: &str, mut holds: impl FnMut() -> bool) {
     let until = Instant::now() + PATIENCE;
     while !holds() {

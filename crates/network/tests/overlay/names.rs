@@ -17,13 +17,13 @@ use stack_network::dns::{
 use crate::cluster::{Cluster, Decided};
 use crate::machines::Machine;
 
-/// One name server for each host.
+/// One DNS server per host.
 pub struct Names {
     runtime: tokio::runtime::Runtime,
     hosts: BTreeMap<u8, NameServers>,
 }
 
-/// The name of a service within its stack, which is called as the network is.
+/// The name of a service within its stack. The stack is named after the network.
 pub fn name_of(service: u8) -> String {
     format!("service{service}")
 }
@@ -34,7 +34,7 @@ fn names(network: &str, decided: &Decided) -> NetworkNames {
     let endpoint = |task: &u8| EndpointNames {
         names: vec![format!("task{task}")],
         addresses: decided.addresses(*task),
-        // One that is in no service any more is about to end.
+        // A task that belongs to no service is about to stop.
         member: service_of(task).map(|service| Member {
             service: name_of(service),
             stack: Some(network.to_owned()),
@@ -66,7 +66,7 @@ impl Names {
         Self { runtime, hosts: (1..=hosts).map(one).collect() }
     }
 
-    /// Every host hears what was decided.
+    /// Publishes the desired names on every host.
     pub fn tell(&self, cluster: &Cluster) {
         for servers in self.hosts.values() {
             let all = cluster.networks.iter().map(|(network, decided)| names(network, decided));
@@ -74,7 +74,7 @@ impl Names {
         }
     }
 
-    /// A task of this network is served by its host.
+    /// Starts the DNS server for a task on its host.
     pub fn serve(&self, host: u8, id: &str, machine: &Machine, network: &str) {
         let client = Client {
             networks: vec![network.to_owned()],
@@ -89,7 +89,7 @@ impl Names {
         self.hosts[&host].stop(id);
     }
 
-    /// Every task of the network hears of just those tasks that live, by each family.
+    /// Asserts that every task on the network resolves exactly the running tasks, in each family.
     pub fn check(
         &self,
         network: &str,
@@ -126,7 +126,7 @@ impl Names {
     }
 }
 
-/// The addresses of a name; `None`: it has none that this container can know of.
+/// Resolves a name. `None` if it has no addresses visible to this container.
 fn ask(machine: &Machine, name: &str, record_type: RecordType, what: &str) -> Option<BTreeSet<IpAddr>> {
     let mut message = Message::new(1, MessageType::Query, OpCode::Query);
     message.metadata.recursion_desired = true;

@@ -7,8 +7,8 @@ use stack_network::overlay::Reconciled;
 use crate::cluster::{Cluster, Decided, own, underlay_ipv4};
 use crate::machines::{Machine, carries};
 
-/// Counts what a host sends to others on its networks: all of it, and what is for a group or for everybody inside. The
-/// destination of the frame inside begins sixteen bytes after the UDP header does.
+/// Counts a host's outgoing overlay packets: all of them, and those with a multicast or broadcast inner frame. The
+/// inner destination MAC starts 16 bytes into the UDP packet.
 fn watch(machine: &Machine) {
     machine.command("nft", &["add table inet watch"]);
     machine.command("nft", &["add chain inet watch out { type filter hook postrouting priority 500; }"]);
@@ -46,7 +46,7 @@ fn containers_of_a_network_talk_across_hosts_and_nothing_is_flooded() {
             }
             assert_eq!(two.ask(address(&net, 1), 80).unwrap().0, "task1");
             assert_eq!(one.ask(address(&net, 3), 80).unwrap().0, "task3");
-            // From host to host and to containers of others, on the network.
+            // A host reaches containers on other hosts through the overlay.
             assert_eq!(cluster.host(2).machine.ask(address(&net, 1), 80).unwrap().0, "task1");
             assert!(one.is_silent(address(&net, 9), 80));
         }
@@ -60,7 +60,7 @@ fn containers_of_a_network_talk_across_hosts_and_nothing_is_flooded() {
 }
 
 #[test]
-fn networks_are_apart_and_a_container_on_two_is_on_both() {
+fn networks_are_isolated_and_a_container_can_join_two() {
     let mut cluster = Cluster::new(3);
     cluster.network("front", 1, true).tasks = [(1, 1), (2, 2), (5, 3)].into();
     cluster.network("back", 2, true).tasks = [(3, 2), (4, 3), (5, 3)].into();
@@ -84,18 +84,18 @@ fn networks_are_apart_and_a_container_on_two_is_on_both() {
         assert_eq!(five.ask(at(&back, 3), 80).unwrap(), ("task3".into(), at(&back, 5).to_string()));
         assert_eq!(four.ask(at(&back, 5), 80).unwrap().0, "task5");
         assert_eq!(six.ask(at(&secret, 7), 80).unwrap().0, "task7");
-        // On one host and on two.
+        // Both on the same host and across hosts.
         assert!(two.is_silent(at(&back, 3), 80));
         assert!(one.is_silent(at(&back, 4), 80));
         assert!(three.is_silent(at(&front, 1), 80));
         assert!(one.is_silent(at(&secret, 6), 80));
         assert!(six.is_silent(at(&front, 1), 80));
-        // The world sees the host; from an internal network there is no way to it.
+        // External servers see the host's address. An internal network cannot reach them.
         let host = cluster.host_addresses(1)[index].to_string();
         assert_eq!(one.ask(beyond[index], 80).unwrap(), ("outside".into(), host));
         assert!(six.is_silent(beyond[index], 80) && seven.is_silent(beyond[index], 80));
     }
-    // Nor does a way in make one: neither by routes nor by packets that pretend to be a host's.
+    // Nor can traffic get in, whether by routes or by packets with a spoofed host address.
     outside.command("ip", &["route", "add", "10.77.0.0/16", "via", &underlay_ipv4(1).to_string()]);
     assert!(outside.is_silent(front.ipv4(1), 80));
     assert!(outside.is_silent(front.ipv4(own(1)), 8080));
@@ -103,7 +103,7 @@ fn networks_are_apart_and_a_container_on_two_is_on_both() {
 }
 
 #[test]
-fn a_host_takes_packets_of_a_network_only_from_the_others_on_it() {
+fn host_accepts_overlay_packets_only_from_network_members() {
     let mut cluster = Cluster::new(2);
     cluster.network("app", 1, false).tasks = [(1, 1)].into();
     cluster.tell();
@@ -111,7 +111,7 @@ fn a_host_takes_packets_of_a_network_only_from_the_others_on_it() {
     one.command("busybox", &["true"]);
     let net = cluster.networks["app"].clone();
     let outside = cluster.outside();
-    // A stranger who knows everything: the identifier, the port, and who has which address.
+    // A non-member that knows the VNI, the port and all addresses.
     let mac = |last: u8| format!("02:42:0a:4d:01:{last:02x}");
     outside.command(
         "ip",
@@ -141,15 +141,15 @@ fn a_host_takes_packets_of_a_network_only_from_the_others_on_it() {
     };
     assert!(outside.is_silent(net.ipv4(1), 80));
     assert_eq!(counted(), 0);
-    // The same from a host that is known gets through to the device.
+    // The same packet from a member host reaches the device.
     assert_eq!(cluster.host(2).machine.ask(net.ipv4(1), 80).unwrap().0, "task1");
     assert!(counted() > 0);
     cluster.remove();
 }
 
-/// A host joins that receives less at once: also the interfaces of containers that run send no more from then on.
+/// When a host with a smaller MTU joins, the interfaces of running containers are lowered too.
 #[test]
-fn containers_follow_a_network_that_becomes_narrower_and_wider() {
+fn containers_follow_network_mtu_changes() {
     let mut cluster = Cluster::new(2);
     cluster.network("app", 1, true).tasks = [(1, 1), (2, 2)].into();
     cluster.tell();
@@ -176,7 +176,7 @@ fn containers_follow_a_network_that_becomes_narrower_and_wider() {
 }
 
 #[test]
-fn hosts_that_reach_each_other_by_translated_addresses_have_networks() {
+fn overlay_works_between_hosts_behind_nat() {
     let mut cluster = Cluster::behind_translation(2);
     cluster.network("app", 1, false).tasks = [(1, 1), (2, 2)].into();
     cluster.tell();

@@ -26,7 +26,7 @@ fn each_kind_of_sabotage_is_repaired() {
     let mac = "02:42:0a:4d:01:02";
     let port = links(host).into_iter().find(|name| name.starts_with("stackp")).unwrap();
     let port = port.as_str();
-    // Each: where, by what, and how.
+    // Each entry is a program and its arguments.
     let sabotage: &[(&str, &[&str])] = &[
         ("ip", &["link", "delete", BRIDGE]),
         ("ip", &["link", "delete", TUNNEL]),
@@ -82,7 +82,7 @@ fn each_kind_of_sabotage_is_repaired() {
         assert_ne!(cluster.reconcile(1), nothing, "{arguments:?}");
         reaches();
     }
-    // Somebody else's table is somebody else's.
+    // Other programs' tables are left alone.
     one.command("nft", &["add", "table", "inet", "other"]);
     host.command("nft", &["add", "table", "inet", "other"]);
     assert_eq!(cluster.reconcile(1), nothing);
@@ -91,7 +91,7 @@ fn each_kind_of_sabotage_is_repaired() {
 }
 
 #[test]
-fn a_new_process_adopts_what_the_last_one_left_and_interrupts_nothing() {
+fn new_process_adopts_existing_state_without_interruption() {
     let mut cluster = Cluster::new(2);
     cluster.network("app", 1, true).tasks = [(1, 1), (2, 2), (3, 1)].into();
     cluster.serve("app", SERVICE, &[2]);
@@ -101,7 +101,7 @@ fn a_new_process_adopts_what_the_last_one_left_and_interrupts_nothing() {
     let (_, mut stream) = one.open(service, 80).unwrap();
     let count = links(&cluster.host(1).machine).len();
     cluster.restart(1);
-    // Before it knows whose they are, it leaves the links alone.
+    // Links are left alone until the containers are adopted.
     cluster.tell_one(1);
     assert_eq!(links(&cluster.host(1).machine).len(), count);
     assert!(still_echoes(&mut stream));
@@ -111,7 +111,7 @@ fn a_new_process_adopts_what_the_last_one_left_and_interrupts_nothing() {
     let known = OverlayContainer { id: "task1".to_owned(), netns, endpoints: vec![endpoint] };
     cluster.host(1).overlay.adopt(vec![known]);
     cluster.tell_one(1);
-    // The third task is not known to anybody any more.
+    // The third task is now unknown, so its link is removed.
     assert_eq!(links(&cluster.host(1).machine).len(), count - 1);
     assert!(three.is_silent(service, 80));
     assert!(still_echoes(&mut stream));
@@ -121,7 +121,7 @@ fn a_new_process_adopts_what_the_last_one_left_and_interrupts_nothing() {
 }
 
 #[test]
-fn a_subnet_that_the_host_reaches_otherwise_is_refused_and_the_others_are_made() {
+fn network_with_a_routed_subnet_is_rejected_and_the_others_are_created() {
     let mut cluster = Cluster::new(2);
     cluster.network("app", 1, false).tasks = [(1, 1), (2, 2)].into();
     cluster.network("lan", 2, false);
@@ -135,7 +135,7 @@ fn a_subnet_that_the_host_reaches_otherwise_is_refused_and_the_others_are_made()
     cluster.tell_one(2);
     let [one, _two] = [1, 2].map(|task| cluster.start(&["app"], task));
     assert_eq!(one.ask(cluster.networks["app"].ipv4(2), 80).unwrap().0, "task2");
-    // When the route is gone, it is made.
+    // The network is created once the route is gone.
     host.machine.command("ip", &["route", "delete", "10.77.2.0/25", "dev", "up0"]);
     assert_ne!(cluster.reconcile(1), Reconciled::default());
     assert!(host.overlay.problems().is_empty());
@@ -143,7 +143,7 @@ fn a_subnet_that_the_host_reaches_otherwise_is_refused_and_the_others_are_made()
 }
 
 #[test]
-fn looks_leave_alone_what_comes_and_goes_meanwhile() {
+fn reconciliation_ignores_concurrent_attaches_and_detaches() {
     let mut cluster = Cluster::new(2);
     let tasks: Vec<u8> = (1..=12).collect();
     cluster.network("app", 1, true).tasks = tasks.iter().map(|task| (*task, 1)).chain([(50, 2)]).collect();
@@ -156,14 +156,14 @@ fn looks_leave_alone_what_comes_and_goes_meanwhile() {
     std::thread::scope(|scope| {
         let looks = scope.spawn(|| {
             while !ended.load(Ordering::Acquire) {
-                // Also not counted as somebody's change, for which there would be a line in the log.
+                // They must not count as external changes either, which would be logged.
                 assert_eq!(cluster.reconcile(1).steps, 0, "look {count:?}");
                 count.fetch_add(1, Ordering::Relaxed);
             }
         });
         let lives = tasks.iter().map(|&task| {
             scope.spawn(move || {
-                // On a busy machine the looks get less of the kernel's lock than twelve tasks.
+                // On a busy machine, the checks get the kernel's lock less often than the twelve tasks.
                 for _ in (0..64).take_while(|life| *life < 8 || count.load(Ordering::Relaxed) <= 10) {
                     let machine = cluster.start(&["app"], task);
                     assert_eq!(machine.ask(service, 80).unwrap().0, "task50");

@@ -1,4 +1,4 @@
-//! Tracked UDP connections in the namespace of a container.
+//! UDP conntrack entries in a container's namespace.
 
 use std::fs::File;
 use std::io;
@@ -10,10 +10,10 @@ use crate::dns::NAME_SERVER;
 use crate::kernel::{KernelError, forget_each, inside, refused};
 use crate::overlay::services::Forgotten;
 
-/// The kernel's lists of UDP sockets, of the namespace in which they are opened.
+/// The kernel's UDP socket tables. An open file stays bound to the namespace it was opened in.
 const SOCKETS: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
 
-/// The tracked connections of a container.
+/// A container's conntrack entries.
 #[derive(Debug, Default)]
 pub struct Tracked {
     /// [`SOCKETS`], opened in the container's namespace. Later reads need no change of namespace.
@@ -21,29 +21,26 @@ pub struct Tracked {
 }
 
 impl Tracked {
-    /// Forgets what must be forgotten.
-    ///
-    /// # Errors
-    /// What the kernel refused.
+    /// Deletes the conntrack entries that match `forgotten`.
     pub fn forget(&mut self, netns: &File, forgotten: &Forgotten) -> Result<(), KernelError> {
-        // To list connections the kernel goes through those of all namespaces: some 10 ms. Most containers have no socket that
-        // could go on.
+        // A conntrack dump walks the entries of all namespaces, which takes about 10 ms. Most containers have no UDP
+        // socket, so skip it.
         if forgotten.is_empty() || !self.has_sockets(netns).unwrap_or(true) {
             return Ok(());
         }
         let tracking = Conntrack::open_in(netns)
-            .map_err(refused(|| "open a connection-tracking socket in a container's network namespace".to_owned()))?;
+            .map_err(refused(|| "open a conntrack socket in a container's network namespace".to_owned()))?;
         let datagrams = tracking
             .connections(Filter::Datagrams)
-            .map_err(refused(|| "list the tracked connections of a container".to_owned()))?;
+            .map_err(refused(|| "list a container's conntrack entries".to_owned()))?;
         let forgotten = datagrams.iter().filter(|connection| is_forgotten(connection, forgotten));
-        forget_each(&tracking, forgotten, || "forget a tracked connection of a container".to_owned())
+        forget_each(&tracking, forgotten, || "delete a container's conntrack entry".to_owned())
     }
 
     fn has_sockets(&mut self, netns: &File) -> io::Result<bool> {
         if self.sockets.is_empty() {
             self.sockets = inside(netns, || {
-                // Without IPv6 the second is not there.
+                // The second file does not exist without IPv6.
                 SOCKETS.iter().map(File::open).filter(|opened| !is_absent(opened)).collect()
             })?;
         }
@@ -72,10 +69,10 @@ fn read_again(list: &File) -> io::Result<String> {
     }
 }
 
-/// Whether there is a socket that is not the name server's own.
+/// Whether the table lists any socket other than the DNS server's.
 fn lists_sockets(list: &str) -> bool {
     let own = format!("{:08X}:", u32::from_ne_bytes(NAME_SERVER.octets()));
-    // Below a heading, each line has a number and the socket's address.
+    // After the header, each line starts with a number and the socket's address.
     let mut addresses = list.lines().skip(1).filter_map(|line| line.split_whitespace().nth(1));
     addresses.any(|address| !address.starts_with(&own))
 }
@@ -96,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_of_the_name_server_are_not_counted() {
+    fn dns_server_sockets_are_not_counted() {
         let heading =
             "   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n";
         let server = u32::from_ne_bytes([127, 0, 0, 11]);

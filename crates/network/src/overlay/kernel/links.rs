@@ -1,4 +1,4 @@
-//! Applies the changes of links and their entries.
+//! Applies changes to links and their FDB and neighbour entries.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -11,10 +11,10 @@ use crate::kernel::{KernelError, refused};
 use crate::overlay::difference::Step;
 use crate::overlay::state::PortFlags;
 
-/// The most requests of one message: their answers must fit the socket's receive buffer.
+/// Maximum requests per batch. Their responses must fit into the socket's receive buffer.
 const REQUESTS_PER_BATCH: usize = 100;
 
-/// The links of a host, by name, and a socket to change them by.
+/// A host's links by name, and the socket used to change them.
 pub struct Links<'a> {
     host: &'a File,
     connection: &'a Rtnetlink,
@@ -22,22 +22,20 @@ pub struct Links<'a> {
 }
 
 impl<'a> Links<'a> {
-    /// Those of a host by a socket in its network namespace. `indexes` are those that are known.
+    /// `connection` must be in the host's network namespace. `indexes` holds the known link indexes.
     #[must_use]
     pub fn new(host: &'a File, connection: &'a Rtnetlink, indexes: HashMap<String, u32>) -> Self {
         Self { host, connection, indexes }
     }
 
-    /// Looks a link up, so that steps can name it. One that is not there is no error: the steps that name it fail.
-    ///
-    /// # Errors
-    /// When the kernel cannot be asked.
+    /// Looks up a link's index so that steps can refer to it. A missing link is not an error here; the steps that use
+    /// it fail.
     pub fn learn(&mut self, link: &str) -> Result<(), KernelError> {
         self.learn_index(link).map_err(refused(|| format!("look up the link {link}")))
     }
 
-    /// Does these steps in their order, and answers what did not work. One that fails does not keep the others from being
-    /// done: most of them are for other links.
+    /// Executes the steps in order and returns the errors. Continues after a failure, since most steps concern other
+    /// links.
     pub fn execute(&mut self, steps: &[Step]) -> Vec<KernelError> {
         let mut failures = Vec::new();
         let mut rest = steps;
@@ -56,13 +54,13 @@ impl<'a> Links<'a> {
         failures
     }
 
-    /// An entry that is new, and can therefore be one of many in one message.
+    /// The step's entry if it is an addition, which can be batched.
     fn addition(&self, step: &Step) -> Option<Neighbour> {
         let is_addition = matches!(step, Step::AddForwarding { .. } | Step::AddNeighbour { .. });
         if is_addition { self.entry(step).ok() } else { None }
     }
 
-    /// The entry of a step that has one.
+    /// The FDB or neighbour entry of a step.
     fn entry(&self, step: &Step) -> Result<Neighbour, Error> {
         Ok(match step {
             Step::AddForwarding { link, mac, host } | Step::MoveForwarding { link, mac, host } => {
@@ -87,10 +85,12 @@ impl<'a> Links<'a> {
     fn add_entries(&self, steps: &[Step], entries: &[Neighbour]) -> Vec<KernelError> {
         let outcomes = match self.connection.add_neighbours(entries) {
             Ok(outcomes) => outcomes,
-            Err(error) => return vec![refused(|| "add entries of overlay networks".to_owned())(error)],
+            Err(error) => {
+                return vec![refused(|| "add FDB and neighbour entries for overlay networks".to_owned())(error)];
+            }
         };
         let refusals = steps.iter().zip(entries).zip(outcomes).filter(|(_, outcome)| outcome.is_err());
-        // One that came meanwhile may be another's: the single request replaces it.
+        // A conflicting entry may have appeared meanwhile. Retrying individually replaces it.
         refusals
             .filter_map(|((step, entry), _)| {
                 self.connection.replace_neighbour(entry).map_err(refused(|| step.to_string())).err()
@@ -121,14 +121,14 @@ impl<'a> Links<'a> {
     fn change(&mut self, step: &Step) -> Result<(), Error> {
         let change = |link: &str, change: &[LinkChange]| self.connection.change_link(self.index(link)?, change);
         match step {
-            // It also has settings that are files.
+            // Handled separately, because a bridge also needs sysctls.
             Step::MakeBridge { .. } => Ok(()),
             Step::MakeTunnel { link, vni, local, port, mtu } => {
                 let kind = LinkKind::Vxlan { id: *vni, local: *local, port: *port };
                 self.make(&NewLink::new(link, kind).mtu(*mtu), link)?;
                 self.connection.change_link(self.index(link)?, &[LinkChange::NoOwnAddress])
             }
-            // The one who knows the container's namespace makes it.
+            // The caller creates it, since it knows the container's namespace.
             Step::MakePort { link } => self.learn_index(link),
             Step::RemoveLink { link } => {
                 self.indexes.remove(link);
@@ -154,7 +154,7 @@ impl<'a> Links<'a> {
         }
     }
 
-    /// One that is there is taken.
+    /// Creates a link, or reuses an existing one.
     fn make(&mut self, new: &NewLink<'_>, name: &str) -> Result<(), Error> {
         match self.connection.make_link(new) {
             Err(error) if !error.is_present() => Err(error),

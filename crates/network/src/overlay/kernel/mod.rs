@@ -1,6 +1,6 @@
-//! Netlink calls for overlay networks. No other file of this module has them, and they contain no decisions.
+//! All netlink calls for overlay networks. They contain no decision logic.
 //!
-//! Every function works in the given network namespace, whatever the namespace of the thread.
+//! Every function operates on the given network namespace, regardless of the calling thread's.
 
 mod connections;
 mod links;

@@ -10,10 +10,7 @@ use crate::kernel::{KernelError, refused};
 use crate::overlay::names;
 use crate::overlay::state::{Bridge, KernelState, Port, PortFlags, Tunnel};
 
-/// What the host's kernel has of the networks of this prefix, and the indexes of all its links by name.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// Reads the kernel state of the networks with this prefix, and the indexes of all host links by name.
 pub fn observe(connection: &Rtnetlink, prefix: &str) -> Result<(KernelState, HashMap<String, u32>), KernelError> {
     let ask = |what: &'static str| refused(move || what.to_owned());
     let links = connection.links().map_err(ask("list the host's links"))?;
@@ -49,7 +46,7 @@ fn tunnel(link: &Link, bridge: Option<String>) -> Tunnel {
     let vxlan = link.vxlan.clone().unwrap_or_default();
     Tunnel {
         vni: vxlan.id,
-        // Not told by a device that has none: one of an encrypted network, which is within IPv6.
+        // The device of an encrypted network, which runs over IPv6, reports no local address.
         local: vxlan.local.unwrap_or(IpAddr::V6(Ipv6Addr::UNSPECIFIED)),
         port: vxlan.port,
         mtu: link.mtu,
@@ -78,7 +75,7 @@ fn flags(link: &Link) -> PortFlags {
 fn addresses(connection: &Rtnetlink, named: &HashMap<u32, &str>, state: &mut KernelState) -> Result<(), Error> {
     for (index, address) in connection.addresses()? {
         let bridge = named.get(&index).and_then(|name| state.bridges.get_mut(*name));
-        // The kernel's own, by which IPv6 finds its neighbours.
+        // The kernel assigns link-local addresses itself, for neighbour discovery.
         let is_own = matches!(address, IpNet::V6(address) if address.addr().is_unicast_link_local());
         if let Some(bridge) = bridge.filter(|_| !is_own) {
             bridge.addresses.insert(address);
@@ -107,11 +104,7 @@ fn neighbours(connection: &Rtnetlink, named: &HashMap<u32, &str>, state: &mut Ke
     Ok(())
 }
 
-/// Every destination that the host reaches otherwise than by the networks of this prefix; default routes and single
-/// addresses left out.
-///
-/// # Errors
-/// When the kernel does not list them.
+/// All destinations that the host routes outside the networks with this prefix, except default and host routes.
 pub fn other_routes(connection: &Rtnetlink, prefix: &str) -> Result<Vec<IpNet>, KernelError> {
     let links = connection.links().map_err(refused(|| "list the host's links".to_owned()))?;
     let own: BTreeSet<u32> =
@@ -120,7 +113,7 @@ pub fn other_routes(connection: &Rtnetlink, prefix: &str) -> Result<Vec<IpNet>, 
     let others = routes.into_iter().filter(|route| route.link.is_none_or(|index| !own.contains(&index)));
     Ok(others
         .map(|route| route.to)
-        // A link-local network is everywhere.
+        // Every link has a link-local route.
         .filter(|net| !matches!(net, IpNet::V6(net) if net.network().is_unicast_link_local()))
         .filter(|net| net.prefix_len() > 0 && net.prefix_len() < net.max_prefix_len())
         .collect())

@@ -10,11 +10,11 @@ use super::settings;
 use crate::kernel::{KernelError, open_in, refused};
 use crate::overlay::request::OverlayEndpoint;
 
-/// Makes a link, and gives the container's end all that it has. The host's end is no port of a bridge yet. `connection` is
-/// the host's, `inside` the container's.
+/// Creates a veth pair and configures the container's end. The host's end is not added to a bridge yet. `connection` is
+/// the host's socket, `inside` the container's.
 ///
 /// # Errors
-/// What the kernel refused; nothing is left of the link then.
+/// On failure, the link is removed.
 pub fn make_port(
     connection: &Rtnetlink,
     inside: &Rtnetlink,
@@ -23,26 +23,27 @@ pub fn make_port(
     endpoint: &OverlayEndpoint,
     mtu: u32,
 ) -> Result<(), KernelError> {
-    let what = || format!("make the link {link} to the container");
+    let what = || format!("create the link {link} to the container");
     let kind = LinkKind::Veth { peer: &endpoint.interface, netns: Some(netns.as_fd()), address: Some(endpoint.mac) };
     let plan = NewLink::new(link, kind).mtu(mtu);
     match connection.make_link(&plan) {
-        // It is left over from a container that had these addresses; or the interface is, and then it fails again.
+        // The link is left over from a container with the same addresses. If the conflict is the container's interface
+        // instead, the retry fails too.
         Err(error) if error.is_present() => {
-            connection.remove_link(link).map_err(refused(|| format!("remove the left-over link {link}")))?;
+            connection.remove_link(link).map_err(refused(|| format!("remove the leftover link {link}")))?;
             connection.make_link(&plan).map_err(refused(what))?;
         }
         done => done.map_err(refused(what))?,
     }
     let configured = configure(netns, inside, endpoint).and_then(|()| silence(connection, link).map_err(refused(what)));
     if configured.is_err() {
-        // The namespace may outlive this attempt; the error that is reported is the first one.
+        // The namespace may outlive this attempt. Report the original error.
         let _ = connection.remove_link(link);
     }
     configured
 }
 
-/// The host's end has no address of its own, and does not look for IPv6 neighbours.
+/// Keeps the host's end from getting an address or doing IPv6 neighbour discovery.
 fn silence(connection: &Rtnetlink, link: &str) -> Result<(), Error> {
     match connection.link(link)? {
         Some(found) => connection.change_link(found.index, &[LinkChange::NoOwnAddress]),
@@ -58,12 +59,12 @@ fn configure(netns: &File, connection: &Rtnetlink, endpoint: &OverlayEndpoint) -
     settings::prepare_interface(netns, interface, ipv6)
         .map_err(refused(|| format!("prepare the container's interface {interface}")))?;
     for address in &endpoint.addresses {
-        let what = || format!("give the container's {interface} the address {address}");
+        let what = || format!("assign the container's {interface} the address {address}");
         connection.add_address(index, *address).map_err(refused(what))?;
     }
     connection
         .change_link(index, &[LinkChange::Up])
-        .map_err(refused(|| format!("set the container's {interface} up")))?;
+        .map_err(refused(|| format!("bring up the container's {interface}")))?;
     for gateway in &endpoint.gateways {
         let route = match gateway {
             IpAddr::V4(_) => Route::default4(),
@@ -71,29 +72,22 @@ fn configure(netns: &File, connection: &Rtnetlink, endpoint: &OverlayEndpoint) -
         };
         connection
             .add_route(&route.by(*gateway).through(index))
-            .map_err(refused(|| format!("give the container a default route by {gateway}")))?;
+            .map_err(refused(|| format!("add the container's default route via {gateway}")))?;
     }
     Ok(())
 }
 
-/// Gives a container's interface another MTU, in bytes.
-///
-/// # Errors
-/// What the kernel refused.
+/// Sets the MTU of a container's interface, in bytes.
 pub fn set_inner_mtu(netns: &File, interface: &str, mtu: u32) -> Result<(), KernelError> {
-    let what = || format!("give the container's {interface} an MTU of {mtu} bytes");
+    let what = || format!("set the MTU of the container's {interface} to {mtu} bytes");
     let connection = open_in(netns)?;
     let index = connection.index_of(interface).map_err(refused(what))?;
     connection.change_link(index, &[LinkChange::Mtu(mtu)]).map_err(refused(what))
 }
 
-/// Removes a link of the host and thereby its other end. One that is gone already is no error.
+/// Removes a host link, and with it its peer. Succeeds if it is already gone.
 ///
-/// The kernel answers when nothing uses the link any more, and lets others change links only afterwards: the thread that waits
-/// is none of those that the rest of the program needs.
-///
-/// # Errors
-/// What the kernel refused.
+/// The call blocks until the link is unused, and blocks other link changes meanwhile, so it runs on a separate thread.
 pub async fn remove_port(host: &File, link: &str) -> Result<(), KernelError> {
     let what = || format!("remove the link {link}");
     let host = host.try_clone().map_err(refused(what))?;

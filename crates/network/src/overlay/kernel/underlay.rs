@@ -1,4 +1,4 @@
-//! The interface to the other hosts.
+//! The underlay interface, which connects to the other hosts.
 
 use std::net::IpAddr;
 
@@ -6,26 +6,20 @@ use stack_netlink::{Route, Rtnetlink};
 
 use crate::kernel::{KernelError, refused};
 
-/// The MTU of the interface that has this address, in bytes. Where none has it, because others reach the host by a translated
-/// address: that of the interface by which the host reaches it. `None`: there is no way there.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// The MTU in bytes of the interface with this address. If no interface has it (the host is behind NAT), uses the
+/// interface that routes to it. `None` if there is no route.
 pub fn mtu_of(connection: &Rtnetlink, address: IpAddr) -> Result<Option<u32>, KernelError> {
     let index = match holder(connection, address)? {
         Some(index) => Some(index),
         None => route_to(connection, address).and_then(|route| route.link),
     };
     let Some(index) = index else { return Ok(None) };
-    let link = connection.link_at(index).map_err(refused(|| "look up a link of the host".to_owned()))?;
+    let link = connection.link_at(index).map_err(refused(|| "look up a host link".to_owned()))?;
     Ok(link.map(|link| link.mtu))
 }
 
-/// The host's own address where others reach it by `advertised`: this one if the host has it. One that is translated on the way
-/// is no address of the host, and what it sends to `peer` has that of the route there.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// The local address that corresponds to `advertised`: that address itself if the host has it, otherwise (behind NAT)
+/// the source address of the route to `peer`.
 pub fn own_address(connection: &Rtnetlink, advertised: IpAddr, peer: IpAddr) -> Result<IpAddr, KernelError> {
     if advertised.is_unspecified() || holder(connection, advertised)?.is_some() {
         return Ok(advertised);
@@ -39,7 +33,7 @@ fn holder(connection: &Rtnetlink, address: IpAddr) -> Result<Option<u32>, Kernel
     Ok(addresses.into_iter().find(|(_, own)| own.addr() == address).map(|(index, _)| index))
 }
 
-/// `None`: there is none.
+/// Returns `None` if there is no route.
 fn route_to(connection: &Rtnetlink, address: IpAddr) -> Option<Route> {
     connection.route_to(address).ok().flatten()
 }
