@@ -9,7 +9,7 @@ fn git(arguments: &[&str]) -> Option<String> {
     output.status.success().then(|| text.trim().to_owned()).filter(|text| !text.is_empty())
 }
 
-/// The commit, and whatever changes when another one is checked out.
+/// Returns the commit, and registers the files that change on checkout as build inputs.
 fn checked_out() -> Option<String> {
     let commit = git(&["rev-parse", "--short=12", "HEAD"])?;
     for name in ["HEAD", "logs/HEAD"] {
@@ -25,7 +25,7 @@ fn main() {
     println!("cargo::rerun-if-changed=build.rs");
     println!("cargo::rerun-if-env-changed=STACK_COMMIT");
     let told = std::env::var("STACK_COMMIT").ok().filter(|commit| !commit.is_empty());
-    // Development builds name no commit, so that a new one causes no rebuild.
+    // Development builds omit the commit, so that committing does not trigger a rebuild.
     let is_release = std::env::var("PROFILE").is_ok_and(|profile| profile == "release");
     let commit = told.or_else(|| is_release.then(checked_out).flatten()).unwrap_or_else(|| "dev".to_owned());
     println!("cargo::rustc-env=STACK_COMMIT={commit}");

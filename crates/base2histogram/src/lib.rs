@@ -1,13 +1,14 @@
-//! The histogram type that openraft needs for its statistics. The published crate of this name allocates tables of 24 MiB, half
-//! of the memory of an idle controller. This one has the functions that openraft calls, and a bucket for each power of two.
+//! The histogram type that openraft needs for its statistics. The published crate of this name allocates 24 MiB of
+//! tables, half the memory of an idle controller. This replacement has only the functions that openraft calls, and one
+//! bucket per power of two.
 
 use std::fmt;
 use std::marker::PhantomData;
 
-/// One for zero, and one for each length in bits.
+/// One bucket for zero, and one per bit length.
 const BUCKETS: usize = u64::BITS as usize + 1;
 
-/// Counts values by their length in bits. `T` is there for openraft, which writes `Histogram<()>`.
+/// Counts values by bit length. `T` exists because openraft uses `Histogram<()>`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Histogram<T = ()> {
     counts: [u64; BUCKETS],
@@ -22,7 +23,6 @@ impl<T> Default for Histogram<T> {
 }
 
 impl<T> Histogram<T> {
-    /// An empty one.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
@@ -48,7 +48,7 @@ impl<T> Histogram<T> {
         self.total
     }
 
-    /// The percentile, in thousandths: the upper bound of its bucket; 0 without values.
+    /// The upper bound of the bucket that holds the quantile `thousandths`/1000; 0 if empty.
     fn at(&self, thousandths: u64) -> u64 {
         let wanted = (u128::from(self.total) * u128::from(thousandths)).div_ceil(1000).max(1);
         let mut seen = 0_u128;
@@ -61,7 +61,7 @@ impl<T> Histogram<T> {
         0
     }
 
-    /// The distribution in nine numbers.
+    /// Summarizes the distribution.
     #[must_use]
     pub fn percentile_stats(&self) -> PercentileStats {
         PercentileStats {
@@ -108,22 +108,21 @@ impl fmt::Display for PercentileStats {
     }
 }
 
-/// Several distributions as text, a line each.
+/// Renders several distributions as text, one per line.
 #[derive(Debug, Clone, Default)]
 pub struct AsciiChart {
     lines: Vec<(String, PercentileStats)>,
 }
 
 impl AsciiChart {
-    /// Without lines.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// With one more line.
+    /// Adds a line.
     #[must_use]
-    #[expect(clippy::needless_pass_by_value, reason = "openraft gives it away")]
+    #[expect(clippy::needless_pass_by_value, reason = "openraft passes it by value")]
     pub fn add(mut self, name: impl Into<String>, histogram: Histogram) -> Self {
         self.lines.push((name.into(), histogram.percentile_stats()));
         self
@@ -141,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn percentiles_are_the_ends_of_their_buckets() {
+    fn percentiles_are_bucket_upper_bounds() {
         let mut histogram = Histogram::<()>::new();
         assert_eq!(histogram.percentile_stats(), PercentileStats::default());
         histogram.record(0);

@@ -16,24 +16,23 @@ use crate::network::{NetworkEndpoint, PortBinding};
 use crate::overlay::OverlayEndpoint;
 use crate::volume::VolumeDescription;
 
-/// The identifier of a container on its host: 1 to 64 letters, digits, `_` and `-`, a letter or digit first. It is
-/// the name of its directories, and the container's address in every call.
+/// A container's id on its host: 1 to 64 letters, digits, `_` and `-`, starting with a letter or digit. It names the
+/// container's directories and identifies it in every call.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(transparent)]
 pub struct ContainerId(String);
 
-/// A text that is no container's identifier.
+/// A string that is not a valid container id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{text}` cannot be the id of a container: expected 1 to 64 letters, digits, `_` and `-`, a letter or digit first"
+    "invalid container id `{text}`: expected 1 to 64 letters, digits, `_` and `-`, starting with a letter or digit"
 )]
 pub struct ContainerIdError {
-    /// What was given, at most 80 characters of it.
+    /// The input, truncated to 80 characters.
     pub text: String,
 }
 
 impl ContainerId {
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -63,13 +62,13 @@ impl<'de> Deserialize<'de> for ContainerId {
     }
 }
 
-/// What a container runs and what surrounds it. `None` always means "as the image says, or the engine's default".
+/// A container's configuration. `None` always means the image's value or the engine's default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ContainerConfig {
-    /// A reference or a digest that the engine's images know.
+    /// A reference or digest of a local image.
     pub image: String,
-    /// For people; the id unless said otherwise.
+    /// The display name. Defaults to the id.
     pub name: Option<String>,
     /// Replaces the image's entrypoint; an empty list removes it.
     pub entrypoint: Option<Vec<String>>,
@@ -77,187 +76,179 @@ pub struct ContainerConfig {
     pub command: Option<Vec<String>>,
     /// Added to the image's environment.
     pub environment: BTreeMap<String, String>,
-    /// Names that the image sets and that shall not be set.
+    /// Variables from the image to unset.
     pub environment_removed: Vec<String>,
-    /// Variables whose values are read from files at the start, so that no record has them.
+    /// Variables whose values are read from files at start, so that they are never stored.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub environment_files: BTreeMap<String, PathBuf>,
-    /// Labels.
     pub labels: BTreeMap<String, String>,
     /// `user`, `user:group`, `uid:gid`; names are looked up in the image.
     pub user: Option<String>,
-    /// Further groups, by name or number.
+    /// Additional groups, by name or number.
     pub group_add: Vec<String>,
     /// Absolute, in the container.
     pub working_dir: Option<String>,
-    /// The first twelve characters of the id unless said otherwise.
+    /// Defaults to the first twelve characters of the id.
     pub hostname: Option<String>,
     /// The NIS domain name.
     pub domainname: Option<String>,
-    /// Lines for `/etc/hosts`: name and address; `host-gateway` stands for the host.
+    /// Entries for `/etc/hosts`, as (name, address). `host-gateway` stands for the host.
     pub extra_hosts: Vec<(String, String)>,
-    /// Name servers in place of the host's.
+    /// Nameservers that replace the host's.
     pub dns: Vec<IpAddr>,
-    /// Search domains in place of the host's.
+    /// Search domains that replace the host's.
     pub dns_search: Vec<String>,
-    /// Resolver options in place of the host's.
+    /// Resolver options that replace the host's.
     pub dns_options: Vec<String>,
-    /// File systems in the container.
     pub mounts: Vec<ContainerMount>,
-    /// What the volumes of its own are made with, by their targets.
+    /// Settings of its anonymous volumes, by target.
     pub own_volumes: BTreeMap<String, VolumeDescription>,
     /// The root file system is read-only.
     pub read_only: bool,
-    /// How many bytes it may write into its root file system, where the file system of the host can limit that.
+    /// Size limit of the writable layer in bytes, if the host's file system supports it.
     pub storage_size: Option<u64>,
-    /// A small init process reaps orphans and passes signals on.
+    /// Run a minimal init that reaps orphans and forwards signals.
     pub init: bool,
     /// A terminal is allocated for the first process.
     pub tty: bool,
-    /// Standard input stays open though nobody is attached.
+    /// Keep stdin open even if no client is attached.
     pub stdin_open: bool,
-    /// Standard input ends with the first client that was attached to it.
+    /// Close stdin when the first attached client disconnects.
     pub stdin_once: bool,
-    /// Of the terminal at the start.
+    /// The initial terminal size.
     pub terminal_size: Option<TerminalSize>,
-    /// It is removed, with the volumes that are its own, when it has ended.
+    /// Remove the container and its anonymous volumes when it exits.
     pub auto_remove: bool,
-    /// Its file system is volatile: its end does not sync the files, and after a crash of the host they are lost. It starts only once.
+    /// Use a volatile file system: files are not synced on exit and are lost if the host crashes. Such a container
+    /// starts only once.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub volatile: bool,
-    /// Whether it is started again when it has ended. Not together with `auto_remove`.
+    /// Incompatible with `auto_remove`.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// A name or number; the image's, or `SIGTERM`.
+    /// A name or number. Defaults to the image's, or `SIGTERM`.
     pub stop_signal: Option<String>,
-    /// How long it may take to end before it is killed; 10 s unless said otherwise.
+    /// How long to wait for it to exit before killing it. Default: 10 s.
     pub stop_grace: Option<Duration>,
-    /// Replaces or adjusts the image's.
+    /// Replaces or adjusts the image's health check.
     pub healthcheck: Option<Healthcheck>,
-    /// Capabilities beside the default ones, or `ALL`.
+    /// Capabilities to add to the defaults, or `ALL`.
     pub cap_add: Vec<String>,
-    /// Default capabilities to go without, or `ALL`.
+    /// Default capabilities to drop, or `ALL`.
     pub cap_drop: Vec<String>,
     /// All capabilities and devices, no seccomp, nothing masked.
     pub privileged: bool,
-    /// A setuid program gains nothing.
+    /// Prevents setuid programs from gaining privileges.
     pub no_new_privileges: bool,
-    /// Which seccomp profile filters its system calls.
     pub seccomp: SeccompChoice,
-    /// Which profile of AppArmor confines its processes.
     pub apparmor: AppArmorChoice,
-    /// What it asks for in place of the SELinux label that it would get.
+    /// Overrides for its SELinux label.
     #[serde(skip_serializing_if = "SelinuxOptions::is_default")]
     pub selinux: SelinuxOptions,
-    /// Paths that must not be seen, in place of the usual ones.
+    /// Paths to hide, replacing the defaults.
     pub masked_paths: Option<Vec<String>>,
-    /// Paths that must not be written, in place of the usual ones.
+    /// Paths to make read-only, replacing the defaults.
     pub read_only_paths: Option<Vec<String>>,
     /// Host devices.
     pub devices: Vec<DeviceMapping>,
-    /// Devices that descriptions on the host say how to give (Container Device Interface): `vendor.com/class=name`.
+    /// Container Device Interface (CDI) devices: `vendor.com/class=name`.
     pub cdi_devices: Vec<String>,
-    /// Devices that may be used if the container has or makes a node for them: `c 10:* rwm`.
+    /// Devices that the container may use if it has or creates a node for them: `c 10:* rwm`.
     pub device_cgroup_rules: Vec<String>,
-    /// Resource limits of processes, by name without `RLIMIT_`, lower case: `nofile`.
+    /// Process resource limits, by lower-case name without `RLIMIT_`: `nofile`.
     pub ulimits: BTreeMap<String, Ulimit>,
     /// Namespaced kernel parameters.
     pub sysctls: BTreeMap<String, String>,
-    /// Size of `/dev/shm` in bytes; 64 MiB unless said otherwise.
+    /// Size of `/dev/shm` in bytes. Default: 64 MiB.
     pub shm_size: Option<u64>,
     /// From -1000 to 1000.
     pub oom_score_adj: Option<i32>,
-    /// Which network namespace it has.
     pub network_mode: NetworkMode,
-    /// Networks to be on, when the mode is [`NetworkMode::Networks`].
+    /// The networks to join if the mode is [`NetworkMode::Networks`].
     pub networks: Vec<NetworkEndpoint>,
-    /// Interfaces on networks between hosts, when the mode is [`NetworkMode::Networks`]. Where there are any, they publish
-    /// its ports too.
+    /// Overlay endpoints, if the mode is [`NetworkMode::Networks`]. If there are any, they also publish its ports.
     pub overlays: Vec<OverlayEndpoint>,
-    /// The stack whose names are meant where several have a name on its networks.
+    /// The stack whose DNS names take precedence when a name is ambiguous on its networks.
     pub name_scope: Option<String>,
     /// Published ports.
     pub ports: Vec<PortBinding>,
-    /// Ports that it says it serves, `80/tcp`, beside the image's. They publish nothing.
+    /// Exposed ports such as `80/tcp`, in addition to the image's. They are not published.
     pub exposed_ports: Vec<String>,
-    /// Other containers whose addresses at the start it finds in its `/etc/hosts`, and by which names.
+    /// Linked containers and their aliases. Their addresses are written to its `/etc/hosts` at start.
     pub links: Vec<(ContainerId, String)>,
     /// Whether it sees the host's processes.
     pub pid_mode: NamespaceMode,
     /// Whether it shares the host's IPC objects.
     pub ipc_mode: NamespaceMode,
-    /// There is no `/dev/shm`.
+    /// Do not mount `/dev/shm`.
     pub without_shm: bool,
     /// A tmpfs without a mode gets that of the image's directory, as in Docker, instead of 1777.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub tmpfs_inherits_mode: bool,
-    /// Whether it has the host's name.
+    /// Whether it shares the host's hostname.
     pub uts_mode: NamespaceMode,
-    /// Whether it sees the host's control groups.
+    /// Whether it sees the host's cgroups.
     pub cgroup_mode: NamespaceMode,
-    /// It may make control groups below its own, as an init system does.
+    /// Allow it to create child cgroups, as an init system does.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub writable_cgroups: bool,
-    /// Another runtime that the engine's configuration names; `None` is the engine's own.
+    /// An external runtime from the engine's configuration. `None`: the built-in one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub runtime: Option<String>,
-    /// A control group that its own is below, beside the engine's limits. Absolute: below the root of the hierarchies where
-    /// systemd does not keep them; else, and relative, below the group that the engine has for containers.
+    /// The parent of its cgroup, whose limits apply in addition to the engine's. An absolute path is relative to the
+    /// hierarchy root unless systemd manages it. Otherwise the path is under the engine's cgroup for containers.
     pub cgroup_parent: Option<String>,
-    /// Whose users its users are.
     pub user_namespace: UserNamespaceMode,
-    /// For tools: handed through, without effect here.
+    /// Passed through for tools; no effect here.
     pub annotations: BTreeMap<String, String>,
-    /// What it was asked for by, where its maker wants to tell it again in the same words. Without effect here.
+    /// The original request, stored so that the API that created the container can return it verbatim. No effect here.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub asked: Option<serde_json::Value>,
-    /// Where its output goes.
     pub logging: Logging,
-    /// What it may use of the host.
     pub resources: Resources,
 }
 
-/// What a container may use of its host.
+/// A container's resource limits.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Resources {
-    /// Processors, in thousandths of one.
+    /// CPU limit in millicores.
     pub cpu_limit_millis: Option<u64>,
-    /// Weight against others, from 2 to 262144; 1024 is the usual one.
+    /// Relative CPU weight, from 2 to 262144. Default: 1024.
     pub cpu_shares: Option<u64>,
-    /// Processors by number: `0-2,5`.
+    /// CPUs by number: `0-2,5`.
     pub cpuset_cpus: Option<String>,
     /// Memory nodes by number.
     pub cpuset_mems: Option<String>,
-    /// Memory, in bytes.
+    /// Memory limit in bytes.
     pub memory_bytes: Option<u64>,
-    /// Memory that it is left with when the host runs short, in bytes.
+    /// The memory that it keeps under host memory pressure, in bytes.
     pub memory_reservation_bytes: Option<u64>,
-    /// Memory and swap together, in bytes; twice the memory unless said otherwise. `u64::MAX` is no limit.
+    /// Memory plus swap, in bytes. Defaults to twice the memory limit. `u64::MAX` means unlimited.
     pub memory_and_swap_bytes: Option<u64>,
-    /// Processes and threads.
+    /// Maximum number of processes and threads.
     pub pids: Option<u64>,
-    /// Processor time in each period, in microseconds. Not beside `cpu_limit_millis`.
+    /// CPU time per period, in microseconds. Incompatible with `cpu_limit_millis`.
     pub cpu_quota_us: Option<u64>,
-    /// That period, in microseconds; 100000 unless said otherwise.
+    /// The CPU period in microseconds. Default: 100000.
     pub cpu_period_us: Option<u64>,
-    /// Time for real-time processes in each period, in microseconds. Version 1 only.
+    /// Real-time CPU time per period, in microseconds. Cgroup v1 only.
     pub cpu_realtime_runtime_us: Option<u64>,
-    /// That period, in microseconds; 1000000 unless said otherwise.
+    /// The real-time period in microseconds. Default: 1000000.
     pub cpu_realtime_period_us: Option<u64>,
-    /// How readily memory is swapped out, from 0 to 100. Version 1 only.
+    /// From 0 to 100. Cgroup v1 only.
     pub swappiness: Option<u64>,
-    /// Wait for memory in place of being killed. Version 1 only.
+    /// Block on memory instead of being OOM-killed. Cgroup v1 only.
     pub oom_kill_disable: bool,
-    /// Weight of block device access against others, from 10 to 1000.
+    /// Relative block I/O weight, from 10 to 1000.
     pub blkio_weight: Option<u16>,
-    /// The same for single block devices.
+    /// Per-device block I/O weights.
     pub blkio_device_weights: Vec<BlkioWeight>,
-    /// Limits of access to single block devices.
+    /// Per-device block I/O limits.
     pub blkio_throttles: Vec<BlkioThrottle>,
 }
 
-/// The weight of access to one block device.
+/// The I/O weight for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlkioWeight {
     /// On the host: `/dev/sda`.
@@ -266,18 +257,17 @@ pub struct BlkioWeight {
     pub weight: u16,
 }
 
-/// The most that a container may do with one block device.
+/// An I/O rate limit for one block device.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlkioThrottle {
     /// On the host: `/dev/sda`.
     pub device: String,
-    /// What is limited.
     pub what: BlkioLimit,
     /// Per second.
     pub rate: u64,
 }
 
-/// What of the access to a block device is limited.
+/// The quantity that an I/O limit applies to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum BlkioLimit {
@@ -285,76 +275,70 @@ pub enum BlkioLimit {
     ReadBytes,
     /// Bytes written.
     WriteBytes,
-    /// Operations that read.
     ReadOperations,
-    /// Operations that write.
     WriteOperations,
 }
 
-/// Which seccomp profile filters a container's system calls.
+/// A container's seccomp profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum SeccompChoice {
     /// Docker's default profile.
     #[default]
     Default,
-    /// None.
     Unconfined,
-    /// A profile in Docker's JSON form.
+    /// A profile in Docker's JSON format.
     Custom(String),
 }
 
-/// Which profile of AppArmor confines a container's processes.
+/// A container's AppArmor profile.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum AppArmorChoice {
-    /// The engine's own where the host has AppArmor, none for a privileged container.
+    /// The engine's profile if the host has AppArmor; none for a privileged container.
     #[default]
     Default,
-    /// None.
     Unconfined,
-    /// The one of this name, which the host must have. Docker's default is understood as the engine's own.
+    /// A profile that must be loaded on the host. Docker's default profile name maps to the engine's.
     Profile(String),
 }
 
-/// Which network namespace a container has.
+/// A container's network namespace.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
-    /// Its own, attached to the networks named.
+    /// A private namespace, attached to the configured networks.
     #[default]
     Networks,
-    /// Its own, with a loopback interface alone.
+    /// A private namespace with only loopback.
     None,
-    /// The host's.
     Host,
-    /// That of another container, which must run when this one starts.
+    /// The namespace of another container, which must be running when this one starts.
     Container(ContainerId),
 }
 
-/// Whether a container has its own namespace of some kind.
+/// Whether a container has a private namespace of some type.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NamespaceMode {
-    /// Its own.
     #[default]
     Private,
-    /// The host's.
     Host,
-    /// That of another container, which must run when this one starts. Not for names and control groups.
+    /// The namespace of another container, which must be running when this one starts. Not supported for UTS and cgroup
+    /// namespaces.
     Container(ContainerId),
 }
 
-/// Whose users those of a container are.
+/// Whether a container runs in a user namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UserNamespaceMode {
-    /// As the engine is set.
+    /// Follow the engine's configuration.
     #[default]
     Default,
-    /// The host's: root in it is root.
+    /// No user namespace: root in the container is root on the host.
     Host,
-    /// Those of a user namespace: root in it is nobody in particular on the host.
+    /// Root in the container is an unprivileged user on the host.
     Private,
 }
 
@@ -364,15 +348,15 @@ pub enum UserNamespaceMode {
 pub enum Relabel {
     /// For all containers (`z`).
     Shared,
-    /// For this container alone (`Z`).
+    /// For this container only (`Z`).
     Private,
 }
 
-/// What a container asks for in place of what it would get (`--security-opt label=…`).
+/// Overrides for a container's SELinux label (`--security-opt label=…`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SelinuxOptions {
-    /// Its processes have no label of their own.
+    /// Disables labelling for its processes.
     pub disabled: bool,
     /// The user of its processes and files.
     pub user: Option<String>,
@@ -386,7 +370,7 @@ pub struct SelinuxOptions {
     pub file_kind: Option<String>,
 }
 
-/// What happens when a container ends.
+/// What happens when a container exits.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum RestartPolicy {
@@ -398,9 +382,9 @@ pub enum RestartPolicy {
         /// The maximum number of restarts; 0: no limit.
         most: u32,
     },
-    /// Restart always. After a manual stop: at the next start of the daemon.
+    /// Always restart. After a manual stop, restart when the daemon next starts.
     Always,
-    /// Restart always, except after a manual stop.
+    /// Always restart, except after a manual stop.
     UnlessStopped,
 }
 
@@ -409,71 +393,64 @@ pub enum RestartPolicy {
 pub struct ContainerMount {
     /// Absolute, in the container.
     pub target: String,
-    /// Mounted read-only.
     #[serde(default)]
     pub read_only: bool,
-    /// Where containers are labelled for SELinux: what its files get the label of. Unless said otherwise volumes are
-    /// shared, and everything else is left as it is.
+    /// How to relabel its files on SELinux hosts. By default, volumes are shared and other mounts are left unchanged.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub relabel: Option<Relabel>,
-    /// What is mounted.
     pub source: ContainerMountSource,
 }
 
-/// What is mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ContainerMountSource {
-    /// A path of the host.
+    /// A bind mount of a host path.
     Bind {
         /// Absolute.
         path: PathBuf,
-        /// Make a directory there if nothing is there.
+        /// Create a directory if the path is missing.
         #[serde(default)]
         create_host_path: bool,
-        /// `private`, `rprivate`, `shared`, `rshared`, `slave`, `rslave`; `rprivate` unless said otherwise.
+        /// `private`, `rprivate` (default), `shared`, `rshared`, `slave` or `rslave`.
         #[serde(default)]
         propagation: Option<String>,
-        /// Without the mounts below it.
+        /// Exclude submounts.
         #[serde(default)]
         non_recursive: bool,
-        /// Where it is read-only: what is mounted below it can be written to.
+        /// Keep submounts writable if the mount is read-only.
         #[serde(default)]
         writable_below: bool,
-        /// Where the container has a user namespace, its files belong in it to whom they belong here. Otherwise they belong
-        /// to nobody there, as with Docker.
+        /// In a user namespace, use an idmapped mount so that files keep their owners. Otherwise they appear as owned
+        /// by `nobody`, as in Docker.
         #[serde(default)]
         mapped: bool,
     },
-    /// A volume.
     Volume {
-        /// Its name; `None` is a volume of the container's own, removed with it.
+        /// `None`: an anonymous volume, removed with the container.
         name: Option<String>,
-        /// Do not copy what the image has at the target into an empty volume.
+        /// Do not populate an empty volume from the image.
         #[serde(default)]
         no_copy: bool,
         /// A directory within the volume.
         #[serde(default)]
         subpath: Option<String>,
     },
-    /// The files of an image, which cannot be written to.
+    /// A read-only mount of an image.
     Image {
-        /// A reference or a digest that the engine's images know.
+        /// A reference or digest of a local image.
         reference: String,
         /// A path within the image.
         #[serde(default)]
         subpath: Option<String>,
     },
-    /// Memory.
     Tmpfs {
-        /// In bytes; half of the memory unless said otherwise.
+        /// In bytes. Defaults to half of the host's memory.
         #[serde(default)]
         size: Option<u64>,
-        /// Of the root directory; 0o1777 unless said otherwise.
+        /// The mode of the root directory. Default: 0o1777.
         #[serde(default)]
         mode: Option<u32>,
-        /// As mount(8) has them: `noexec`, `exec`, `uid=1000`. Unless they say otherwise it has no set-user-ID programs,
-        /// devices nor programs at all.
+        /// Options as in mount(8): `noexec`, `exec`, `uid=1000`. The defaults are `nosuid`, `nodev` and `noexec`.
         #[serde(default)]
         options: Vec<String>,
     },
@@ -483,20 +460,20 @@ pub enum ContainerMountSource {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Logging {
-    /// `local`, `json-file`, `none`, `syslog`, `journald`, `fluentd` or `gelf`; `local` unless said otherwise.
+    /// `local` (default), `json-file`, `none`, `syslog`, `journald`, `fluentd` or `gelf`.
     pub driver: Option<String>,
-    /// As Docker has them for the driver.
+    /// Docker's options for the driver.
     pub options: BTreeMap<String, String>,
-    /// The image as people call it, for the drivers that tell it, where the container's is a digest.
+    /// The image name for drivers that report it, if the container refers to its image by digest.
     pub image_name: Option<String>,
 }
 
 impl Logging {
-    /// Whether a container's log can be read on this host: false where its options say that the files are for sending alone. The
-    /// log of the driver `none` is empty.
+    /// Whether a container's log can be read on this host. False if the options reserve the files for forwarding. The
+    /// `none` driver has an empty log.
     #[must_use]
     pub fn is_readable(&self) -> bool {
-        // Options that make no sense are told by the start.
+        // Invalid options are reported when the container starts.
         crate::logs::options::decide(self).map_or(true, |plan| plan.files.is_none() || plan.readable)
     }
 }

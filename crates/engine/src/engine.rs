@@ -1,7 +1,7 @@
-//! The engine: the containers of one host, from their records to their running shims.
+//! The engine: manages one host's containers, from their records to their running shims.
 //!
-//! Start, clean-up and removal of a container exclude each other. Signals, waits, logs and execs do not wait for them. After any
-//! crash, the next engine asks the shims for the current state.
+//! A container's start, cleanup and removal are mutually exclusive. Signals, waits, logs and execs do not wait for
+//! them. After a crash, the next engine queries the shims for the current state.
 
 mod adoption;
 mod building;
@@ -68,60 +68,58 @@ use crate::selinux::SelinuxMode;
 use crate::volume::{VolumeError, Volumes};
 use stack_faults::crash_point;
 
-/// How long those who read a container's log may take to open its files, before it is removed.
+/// How long a removal waits for log readers to open the log files.
 const LOG_READERS: Duration = Duration::from_secs(1);
 
-/// Where an engine keeps its things, and how its containers are made.
+/// An engine's directories and container settings.
 #[derive(Debug, Clone)]
 pub struct ContainersConfig {
-    /// What outlives a reboot: `/var/lib/stack`.
+    /// Persistent state: `/var/lib/stack`.
     pub root: PathBuf,
-    /// What does not: `/run/stack`.
+    /// State that does not survive a reboot: `/run/stack`.
     pub run: PathBuf,
-    /// The program `stack-shim`.
+    /// The `stack-shim` binary.
     pub shim: PathBuf,
-    /// The control group above the containers'. Relative: below the groups of this process.
+    /// The parent of the containers' cgroups. A relative path is under this process's cgroups.
     pub cgroup_parent: PathBuf,
-    /// Where devices are described (Container Device Interface); the last goes before the others. Empty: nowhere.
+    /// Container Device Interface spec directories; the last takes precedence. Empty disables CDI.
     pub cdi_directories: Vec<PathBuf>,
-    /// How long the shim of a container that ran may take to answer an engine that has just come.
+    /// How long a starting engine waits for the shim of a running container to respond.
     pub shim_patience: Duration,
-    /// Other runtimes, by the names that containers call them.
+    /// External runtimes by name.
     pub runtimes: Runtimes,
-    /// Whose users those of containers are.
+    /// User namespace settings.
     pub users: UserNamespaces,
     /// Whether containers are labelled for SELinux.
     pub selinux: SelinuxMode,
 }
 
 impl ContainersConfig {
-    /// The usual [`shim_patience`](Self::shim_patience).
+    /// The default [`shim_patience`](Self::shim_patience).
     pub const SHIM_PATIENCE: Duration = Duration::from_secs(30);
 }
 
-/// The whole engine.
+/// The complete engine configuration.
 #[derive(Debug, Clone)]
 pub struct EngineConfig {
-    /// Containers.
     pub containers: ContainersConfig,
-    /// Where images come from.
+    /// How images are pulled.
     pub registry: RegistryConfig,
-    /// How new layers of images are kept.
+    /// How new image layers are stored.
     pub layers: LayerForm,
-    /// Networks.
     pub network: NetworkConfig,
 }
 
-/// How a container is removed.
+/// Options for removing a container.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct RemoveOptions {
-    /// Kill it first if it runs.
+    /// Kill it first if it is running.
     pub force: bool,
-    /// Remove the volumes that belong to it alone.
+    /// Also remove its anonymous volumes.
     pub volumes: bool,
 }
 
-/// The container engine of one host. Clones are the same engine.
+/// One host's container engine. Clones share their state.
 #[derive(Clone)]
 pub struct Engine {
     inner: Arc<Inner>,
@@ -138,27 +136,27 @@ struct Inner {
     warnings: Mutex<Vec<String>>,
     /// Containers that are paused for readers.
     holds: holding::Holds,
-    /// The host goes down: no policy starts anything again.
+    /// The host is shutting down, so restart policies are suspended.
     ending: AtomicBool,
 }
 
-/// One container in memory.
+/// The in-memory state of one container.
 struct Slot {
-    /// Held by whoever changes the container.
+    /// Held while the container is being changed.
     turn: tokio::sync::Mutex<()>,
     data: Mutex<Data>,
     state: watch::Sender<ContainerState>,
     /// Whether its output may still grow.
     writing: watch::Sender<bool>,
-    /// Who attached before it was started.
+    /// Clients that attached before it started.
     waiting: Waiting,
-    /// Who looks at its files.
+    /// Copies in progress.
     copies: Copies,
-    /// Read-locked during a restart, whose stop must not lead to the automatic removal.
+    /// Read-locked during a restart, whose stop must not trigger auto-removal.
     restarts: Arc<tokio::sync::RwLock<()>>,
-    /// Held by whoever reads its log and needs the names of the files.
+    /// Read-locked by log readers until they have opened the files.
     log_names: Arc<tokio::sync::RwLock<()>>,
-    /// How sending its log goes, once that has begun.
+    /// The status of log forwarding, once it has started.
     delivery: OnceLock<logs::delivery::Status>,
 }
 
@@ -169,11 +167,11 @@ struct Data {
     notes: Vec<String>,
     /// Its processes are frozen.
     paused: bool,
-    /// It will be started again by its policy.
+    /// A restart scheduled by its policy.
     pending: Option<tokio::task::AbortHandle>,
-    /// The exit before the last start, if the restart policy made that start.
+    /// The previous exit, if the restart policy triggered the last start.
     restarted_after: Option<ExitStatus>,
-    /// The pause before it was last started again.
+    /// The last restart backoff.
     last_pause: Option<Duration>,
 }
 
@@ -183,7 +181,7 @@ fn now() -> u64 {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change is a single assignment, so a panic elsewhere leaves the value whole.
+    // Every change is a single assignment, so a panic cannot leave the value inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -225,10 +223,10 @@ impl Slot {
         self.set_and_tell(state, || {});
     }
 
-    /// Publishes an event and the state as one step: the event precedes all events of tasks that wait for the state. `tell` runs
-    /// under the lock of the state and must not read it.
+    /// Atomically sets the state and emits an event, so that the event precedes those of tasks waiting for the state.
+    /// `tell` runs under the state's lock and must not read it.
     fn set_and_tell(&self, state: ContainerState, tell: impl FnOnce()) {
-        // The log of a container that has not ended goes on.
+        // The log stays open until the container exits.
         self.writing.send_replace(matches!(state, ContainerState::Starting | ContainerState::Running { .. }));
         self.state.send_modify(|current| {
             tell();
@@ -238,7 +236,7 @@ impl Slot {
 }
 
 impl Engine {
-    /// What could not be read when the engine was opened, and what is wrong with logs that are sent.
+    /// Warnings from opening the engine, and current log forwarding problems.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut all = locked(&self.inner.warnings).clone();
@@ -248,33 +246,32 @@ impl Engine {
         all
     }
 
-    /// The directory for what ends with the host: `/run/stack`.
+    /// The directory for state that does not survive a reboot: `/run/stack`.
     #[must_use]
     pub fn run_directory(&self) -> &Path {
         let containers = &self.inner.launcher.run;
         containers.parent().unwrap_or(containers)
     }
 
-    /// Where devices are described by name.
+    /// The CDI spec directories.
     #[must_use]
     pub fn cdi_directories(&self) -> &[PathBuf] {
         &self.inner.launcher.cdi_directories
     }
 
-    /// AppArmor on this host.
     #[must_use]
     pub fn apparmor(&self) -> &AppArmor {
         &self.inner.launcher.confining.apparmor
     }
 
-    /// The profile of AppArmor that a container's processes run under, or would if it were started: `unconfined` is none; empty
-    /// where the host has no AppArmor. Reads the disk.
+    /// The AppArmor profile that a container runs under, or would if started. `unconfined` means none; empty if the
+    /// host has no AppArmor. Reads the disk.
     #[must_use]
     pub fn apparmor_profile(&self, container: &Container) -> String {
         let (launcher, apparmor) = (&self.inner.launcher, self.apparmor());
         match container.state {
             ContainerState::Running { .. } => launcher.process_of(&container.id).map_or_else(
-                // It has ended meanwhile.
+                // It has exited meanwhile.
                 |_| apparmor.shown(&container.config),
                 |process| apparmor.shown_of(process.confinement.as_ref()),
             ),
@@ -285,43 +282,40 @@ impl Engine {
         }
     }
 
-    /// The images.
     #[must_use]
     pub fn images(&self) -> &ImageStore {
         &self.inner.images
     }
 
-    /// The networks between hosts, which whoever knows the cluster sets.
+    /// The overlay networks, which the agent configures.
     #[must_use]
     pub fn overlay(&self) -> &Overlay {
         &self.inner.launcher.networking.overlay
     }
 
-    /// The name servers of the containers, and where names are published.
+    /// The containers' DNS servers and their name directory.
     #[must_use]
     pub fn names(&self) -> &NameServers {
         &self.inner.launcher.networking.names
     }
 
-    /// The networks.
     #[must_use]
     pub fn networks(&self) -> &Networks {
         &self.inner.launcher.networking.networks
     }
 
-    /// The volumes.
     #[must_use]
     pub fn volumes(&self) -> &Volumes {
         &self.inner.launcher.volumes
     }
 
-    /// Other runtimes, by the names that containers call them.
+    /// External runtimes by name.
     #[must_use]
     pub fn runtimes(&self) -> &Runtimes {
         &self.inner.launcher.runtimes
     }
 
-    /// The control group hierarchies of this host.
+    /// This host's cgroup hierarchies.
     #[must_use]
     pub fn hierarchies(&self) -> &Hierarchies {
         &self.inner.launcher.hierarchies
@@ -332,7 +326,7 @@ impl Engine {
         self.inner.metrics.register(registry);
     }
 
-    /// What happens on this host.
+    /// This host's event stream.
     #[must_use]
     pub fn events(&self) -> &Events {
         &self.inner.events
@@ -342,10 +336,10 @@ impl Engine {
         locked(&self.inner.containers).get(id).cloned()
     }
 
-    /// Makes a container: its record and its root file system. Nothing runs yet. Without an id one is drawn.
+    /// Creates a container's record and root file system without starting it. Generates an id if none is given.
     ///
     /// # Errors
-    /// When there is such a container, the configuration makes no sense, or the image is not there.
+    /// Fails if the container exists, the configuration is invalid, or the image is missing.
     pub async fn create(
         &self,
         id: Option<ContainerId>,
@@ -413,7 +407,7 @@ impl Engine {
             locked(&slot.data).record = Arc::new(record.clone());
             containers.insert(id.clone(), record.name(), Arc::clone(&slot));
         }
-        // Its directory has no record until it is whole: what a crash leaves is then cleared away.
+        // The record is written last, so a directory left by a crash is cleaned up on the next load.
         let made = async {
             let begun = self.inner.launcher.records.begin(&id);
             begun.map_err(|source| CreateError::Record { id: id.clone(), source })?;
@@ -441,7 +435,7 @@ impl Engine {
         Ok(id)
     }
 
-    /// Makes the volumes of its own that a container will have, which its start does otherwise.
+    /// Creates a container's anonymous volumes now instead of at its start.
     pub async fn make_own_volumes(&self, id: &ContainerId) {
         let Some(record) = self.slot(id).map(|slot| slot.record()) else { return };
         let volumes = self.inner.launcher.volumes.clone();
@@ -450,13 +444,13 @@ impl Engine {
             for volume in own.into_iter().filter(|volume| volume.anonymous) {
                 let made = volumes.ensure_own(&volume.name, &volume.description, Some(record.id.as_str()));
                 if let Err(error) = made {
-                    // The start tries again, and fails by it.
+                    // The start retries and reports the error.
                     let error = stack_faults::full_text(&error);
-                    tracing::warn!(container = %record.id, error, "could not make a volume before its start");
+                    tracing::warn!(container = %record.id, error, "could not create a volume before the container's start");
                 }
             }
         };
-        // Its panic is in the log.
+        // A panic has already been logged.
         let _ = tokio::task::spawn_blocking(work).await;
     }
 
@@ -468,12 +462,12 @@ impl Engine {
         })
     }
 
-    /// Starts a container and returns when its program runs.
+    /// Starts a container and returns once its program is running.
     ///
     /// # Errors
-    /// Why it does not. The container has then ended with an error, and nothing of the attempt is left.
+    /// On failure, the container is marked as exited with the error, and its resources are released.
     pub async fn start(&self, id: &ContainerId) -> Result<(), StartError> {
-        // On a task of its own: a caller that goes away must not leave a start half done.
+        // Use a separate task, so that a cancelled caller does not leave a start half done.
         let (engine, id) = (self.clone(), id.clone());
         let task = {
             let id = id.clone();
@@ -484,13 +478,13 @@ impl Engine {
         })
     }
 
-    /// `again`: by its policy, and not because somebody wants it now.
+    /// `again` means that the restart policy triggered the start, not a client.
     async fn start_now(&self, id: &ContainerId, again: bool) -> Result<(), StartError> {
         let began = std::time::Instant::now();
         let slot = self.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
         if again && locked(&slot.data).pending.is_none() {
-            // A stop, kill or start was quicker.
+            // A concurrent stop, kill or start came first.
             return Ok(());
         }
         let last_exit = match slot.current() {
@@ -513,7 +507,7 @@ impl Engine {
             pending.abort();
         }
         let mut notes = Vec::new();
-        // Its overlay is mounted once at a time.
+        // Its overlay can only be mounted once at a time.
         crash_point!("start.decided");
         let alone = slot.copies.end(copies::PATIENCE).await;
         let launched = self.launch(&slot, &mut record, &mut notes).await;
@@ -523,11 +517,11 @@ impl Engine {
                 self.inner.metrics.starts.inc();
                 self.inner.metrics.start_seconds.observe(began.elapsed().as_secs_f64());
                 let Launched { pid, started_at, child } = launched;
-                // Nobody may see it run without a verdict, and take that for one that needs none.
+                // Set the health first: a running container without a status would appear to have no health check.
                 locked(&slot.data).health = Prober::is_wanted(&slot.record()).then(HealthState::starting_now);
                 slot.set(ContainerState::Running { pid, started_at: started_at / 1_000_000 });
                 drop(alone);
-                // Whoever came while it was being started.
+                // Connect the clients that attached during the start.
                 slot.waiting.connect(self.inner.launcher.run_directory(id)).await;
                 self.tell_surroundings(&record, true);
                 self.tell(id, EventKind::Started);
@@ -579,7 +573,7 @@ impl Engine {
             })??
         };
         phases.done("decide");
-        // What is about to be made is on disk before it is made.
+        // Save the intent before creating anything.
         record.cgroups = prepared.cgroups().clone();
         crash_point!("start.prepared");
         self.save(record).await.map_err(|source| StartError::Record { id: id.clone(), source })?;
@@ -591,17 +585,17 @@ impl Engine {
         let shim = Shim::connect(&self.inner.launcher.run_directory(&id)).await;
         match shim {
             Ok(shim) => Ok((launched, shim)),
-            // It has ended in the meantime: whoever supervises it finds that out at once.
+            // It has already exited, which its supervisor detects immediately.
             Err(_) => {
                 Ok((launched, Shim::gone().map_err(|source| StartError::Shim { id, what: "reach its shim", source })?))
             }
         }
     }
 
-    /// Removes a container and everything that is its own. Trying again completes a removal that failed.
+    /// Removes a container and everything it owns. A retry completes a failed removal.
     ///
     /// # Errors
-    /// When it runs and `force` is not set, or something could not be removed.
+    /// Fails if it is running and `force` is not set, or if something could not be removed.
     pub async fn remove(&self, id: &ContainerId, options: RemoveOptions) -> Result<(), RemoveError> {
         let slot = self.slot(id).ok_or_else(|| RemoveError::Missing { id: id.clone() })?;
         if options.force {
@@ -639,11 +633,11 @@ impl Engine {
         crash_point!("remove.snapshot");
         if options.volumes {
             for volume in crate::container::volumes(id, &record.config, &record.image) {
-                // A named one outlives every container.
+                // Named volumes outlive their containers.
                 if !volume.anonymous {
                     continue;
                 }
-                // Others may have taken it over; it then goes with none of them.
+                // Keep the volume if other containers use it.
                 let mut users = self.users_of_volume(&volume.name);
                 users.retain(|user| user != id.as_str());
                 match self.volumes().remove(&volume.name, users) {
@@ -653,7 +647,7 @@ impl Engine {
             }
         }
         crash_point!("remove.volumes");
-        // Who follows its log reads it to the end.
+        // Let log followers read to the end.
         let _ = tokio::time::timeout(LOG_READERS, slot.log_names.write()).await;
         if failures.is_empty()
             && let Err(error) = self.inner.launcher.records.remove(id)
@@ -673,7 +667,7 @@ impl Engine {
 
     fn view(&self, slot: &Slot) -> Container {
         let data = locked(&slot.data);
-        // From its exit until its program runs again it is restarting, without a gap that a poller could take for the end.
+        // Report it as restarting from its exit until it runs again, so that a poller never sees it as stopped.
         let (state, restarting) = match (slot.current(), &data.restarted_after) {
             (ContainerState::Starting, Some(exit)) => (ContainerState::Exited(exit.clone()), true),
             (state @ ContainerState::Exited(_), _) => (state, data.pending.is_some()),
@@ -715,31 +709,32 @@ impl Engine {
         }
     }
 
-    /// All containers, by id.
+    /// All containers, sorted by id.
     #[must_use]
     pub fn list(&self) -> Vec<Container> {
         let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).values().cloned().collect();
         slots.iter().map(|slot| self.view(slot)).collect()
     }
 
-    /// One container.
+    /// Looks up a container by id.
     #[must_use]
     pub fn inspect(&self, id: &ContainerId) -> Option<Container> {
         self.slot(id).map(|slot| self.view(&slot))
     }
 
-    /// The container that a text means: by its id, else by its name, else by how its id begins. Two of them where that are
-    /// several. What this costs does not depend on how many containers there are.
+    /// Resolves a string to a container: by id, then name, then id prefix. Returns two containers if the prefix is
+    /// ambiguous. The cost does not depend on the number of containers.
     #[must_use]
     pub fn meant_by(&self, text: &str) -> Vec<Container> {
         let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).meant_by(text).into_iter().cloned().collect();
         slots.iter().map(|slot| self.view(slot)).collect()
     }
 
-    /// Waits until a container has ended; at once if it has. One that was never started is waited for, too.
+    /// Waits until a container has exited, including one that has not started yet. Returns immediately if it already
+    /// has.
     ///
     /// # Errors
-    /// When there is none, or it is removed.
+    /// Fails if it does not exist or is removed.
     pub async fn wait(&self, id: &ContainerId) -> Result<ExitStatus, WaitError> {
         let missing = || WaitError::Missing { id: id.clone() };
         let slot = self.slot(id).ok_or_else(missing)?;
@@ -752,17 +747,18 @@ impl Engine {
         }
     }
 
-    /// Returns when nothing is being done with a container: one that has ended holds nothing of the host any more.
+    /// Waits until no operation on a container is in progress. An exited container has then released its host
+    /// resources.
     pub async fn settled(&self, id: &ContainerId) {
         if let Some(slot) = self.slot(id) {
             drop(slot.turn.lock().await);
         }
     }
 
-    /// Runs a further process in a running container.
+    /// Runs a command in a running container.
     ///
     /// # Errors
-    /// When the container does not run or the program cannot be run.
+    /// Fails if the container is not running or the program cannot be run.
     pub async fn exec(&self, id: &ContainerId, command: ExecCommand) -> Result<ExecOutcome, ExecError> {
         let slot = self.slot(id).ok_or_else(|| ExecError::Missing { id: id.clone() })?;
         let ContainerState::Running { pid, .. } = slot.current() else {
@@ -787,14 +783,14 @@ impl Engine {
         }
     }
 
-    /// What a container uses now; `None` when it does not run.
+    /// A container's current resource usage. `None` if it is not running.
     #[must_use]
     pub fn usage(&self, id: &ContainerId) -> Option<Usage> {
         let slot = self.slot(id)?;
         matches!(slot.current(), ContainerState::Running { .. }).then(|| cgroup::usage(&slot.record().cgroups))
     }
 
-    /// Which containers have a volume, by its name.
+    /// The containers that use each volume, by volume name.
     #[must_use]
     pub fn volume_users(&self) -> HashMap<String, Vec<String>> {
         let mut users: HashMap<String, Vec<String>> = HashMap::new();
@@ -807,18 +803,19 @@ impl Engine {
         users
     }
 
-    /// Removes a volume that no container has.
+    /// Removes an unused volume.
     ///
     /// # Errors
-    /// When there is none or a container has it.
+    /// Fails if it does not exist or a container uses it.
     pub fn remove_volume(&self, name: &str) -> Result<(), VolumeError> {
         self.volumes().remove(name, self.users_of_volume(name))
     }
 
-    /// The same for a user, who needs `force` for a volume that the cluster keeps. The cluster learns of the removal.
+    /// Removes a volume on a user's request. A volume that the cluster retains needs `force`, and the cluster is
+    /// notified.
     ///
     /// # Errors
-    /// When there is none, it is in use or kept, or the disk refuses.
+    /// Fails if it does not exist, is in use or retained, or on an I/O error.
     pub fn remove_volume_for_user(&self, name: &str, force: bool) -> Result<(), VolumeError> {
         let users = self.users_of_volume(name);
         if users.is_empty() && !force && self.volumes().is_kept(name) && self.volumes().inspect(name).is_ok() {
@@ -830,7 +827,7 @@ impl Engine {
     fn users_of_volume(&self, name: &str) -> Vec<String> {
         let is_user = |record: &Record| {
             let is_named = |mount: &ContainerMount| matches!(&mount.source, ContainerMountSource::Volume { name: Some(own), .. } if own == name);
-            // A container's own volumes have its id in their names, so that of most nothing more is looked at.
+            // An anonymous volume's name starts with its container's id, which rules out most containers cheaply.
             record.config.mounts.iter().any(is_named)
                 || (name.starts_with(record.id.as_str())
                     && crate::container::volumes(&record.id, &record.config, &record.image)
@@ -845,6 +842,6 @@ impl Engine {
 
 fn report(id: &ContainerId, failures: &[String]) {
     for failure in failures {
-        tracing::warn!(container = %id, failure, "not everything could be cleared away");
+        tracing::warn!(container = %id, failure, "cleanup was incomplete");
     }
 }

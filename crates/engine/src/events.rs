@@ -12,110 +12,75 @@ pub use crate::image::ImageEvent;
 use crate::image::{ChangedImage, ImageWitness};
 use crate::network::{ChangedNetwork, NetworkChange, NetworkWitness};
 
-/// The number of events that are remembered, and the most by which a listener may fall behind.
+/// The history size, and the most that a listener may lag behind.
 const REMEMBERED: usize = 1024;
 
-/// Something that happened.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Event {
-    /// Nanoseconds since the Unix epoch; later ones are never less.
+    /// Nanoseconds since the Unix epoch. Never decreases.
     pub time: u64,
-    /// The subject, as the message names it.
     pub what: Happening,
 }
 
-/// What happened, and to what.
+/// An event's type and subject.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Happening {
-    /// To a container.
     Container {
-        /// To which.
         id: ContainerId,
-        /// Its kind.
         kind: EventKind,
-        /// Whom it happened to.
         subject: Arc<EventSubject>,
     },
-    /// To an image.
     Image {
-        /// Its identifier; where it comes from or goes to a registry, its name.
+        /// The image id, or its name for a pull or push.
         id: String,
-        /// As people call it.
         name: String,
-        /// Its labels.
         labels: BTreeMap<String, String>,
-        /// Its kind.
         kind: ImageEvent,
     },
-    /// To a volume.
     Volume {
-        /// To which.
         name: String,
-        /// Its kind.
         kind: VolumeEvent,
     },
-    /// To a network.
     Network {
-        /// Its identifier.
         id: String,
-        /// As people call it.
         name: String,
-        /// What joins its containers: `bridge`, `macvlan`, `ipvlan`.
+        /// `bridge`, `macvlan` or `ipvlan`.
         driver: &'static str,
-        /// Its kind.
         kind: NetworkEvent,
     },
-    /// All of a kind that nothing used were removed.
+    /// All unused objects of a type were removed.
     Pruned {
-        /// The of.
         of: Pruned,
         /// Bytes that were freed.
         freed_bytes: u64,
     },
 }
 
-/// What happens to volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeEvent {
-    /// It was made.
     Created,
-    /// A container that starts has it.
+    /// A starting container mounted it.
     Mounted {
-        /// Id of the container.
         container: ContainerId,
-        /// Where, in the container.
+        /// The path in the container.
         target: String,
-        /// It may not write to it.
         read_only: bool,
     },
-    /// A container that has ended has it no more.
+    /// A container that used it has exited.
     Unmounted {
-        /// Id of the container.
         container: ContainerId,
     },
-    /// It is gone.
     Removed,
 }
 
-/// What happens to networks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkEvent {
-    /// It was made.
     Created,
-    /// A container is on it.
-    Connected {
-        /// Id of the container.
-        container: ContainerId,
-    },
-    /// A container is not on it any more.
-    Disconnected {
-        /// Id of the container.
-        container: ContainerId,
-    },
-    /// It is gone.
+    Connected { container: ContainerId },
+    Disconnected { container: ContainerId },
     Removed,
 }
 
@@ -123,17 +88,16 @@ pub enum NetworkEvent {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Pruned {
-    /// Containers that do not run.
+    /// Stopped containers.
     Containers,
-    /// Images.
     Images,
     /// Networks without containers.
     Networks,
-    /// Volumes that no container has.
+    /// Unused volumes.
     Volumes,
 }
 
-/// Where events are told and heard. Clones are the same.
+/// The event bus. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Events {
     bus: Arc<Bus>,
@@ -152,9 +116,9 @@ impl Default for Events {
 }
 
 impl Events {
-    /// Tells what has just happened.
+    /// Publishes an event.
     pub fn tell(&self, what: Happening) {
-        // Held until it is sent, so that the remembered ones are in the order in which they are heard.
+        // Hold the lock while sending, so that the history has the same order as the stream.
         let mut history = self.bus.history.lock().unwrap_or_else(PoisonError::into_inner);
         let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let last = history.back().map_or(0, |event| event.time);
@@ -164,18 +128,18 @@ impl Events {
             history.pop_front();
         }
         history.push_back(event.clone());
-        // Nobody listening is no error.
+        // Having no listeners is fine.
         let _ = self.bus.sender.send(event);
     }
 
-    /// What happens from now on. A receiver that falls behind by more than 1024 is told so, and lists anew.
+    /// Subscribes to new events. A receiver that lags by more than 1024 gets an error and must relist.
     #[must_use]
     pub fn listen(&self) -> broadcast::Receiver<Event> {
         self.bus.sender.subscribe()
     }
 
-    /// What happened since a time in nanoseconds since the Unix epoch, as far back as it is remembered, and what happens from
-    /// now on, without a gap between the two.
+    /// Returns the retained events since a time (nanoseconds since the Unix epoch) and a subscription, without a gap
+    /// between them.
     #[must_use]
     pub fn since(&self, since: u64) -> (Vec<Event>, broadcast::Receiver<Event>) {
         let history = self.bus.history.lock().unwrap_or_else(PoisonError::into_inner);
@@ -200,12 +164,12 @@ impl NetworkWitness for Events {
     }
 }
 
-/// Where a part of the engine tells its events, once somebody has said where.
+/// A component's handle for emitting events, once the bus is set.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Teller(Arc<OnceLock<Events>>);
 
 impl Teller {
-    /// From now on here. Only the first call has an effect.
+    /// Sets the bus. Only the first call has an effect.
     pub fn tell_to(&self, events: Events) {
         let _ = self.0.set(events);
     }
@@ -226,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn the_past_and_what_comes_have_no_gap() {
+    fn history_and_live_events_have_no_gap() {
         let events = Events::default();
         for number in 0..REMEMBERED + 10 {
             events.tell(removed(&number.to_string()));

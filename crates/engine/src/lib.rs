@@ -13,7 +13,7 @@ mod mount_options;
 mod sealing;
 pub mod volume;
 
-// The engine's interface has images and networks, whose crates know nothing of containers.
+// Re-exported because the engine's API uses images and networks, whose crates do not depend on containers.
 pub use stack_images as image;
 pub use stack_images::snapshot;
 pub use stack_network as network;

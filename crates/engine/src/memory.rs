@@ -1,4 +1,4 @@
-//! Directories in memory, for secrets.
+//! Memory-backed directories for secrets.
 
 use std::io;
 use std::path::Path;
@@ -6,10 +6,8 @@ use std::path::Path;
 use nix::mount::{MsFlags, mount};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
-/// Mounts a tmpfs on a directory that is on a disk. Those below `/run` are in memory already. Returns whether it was mounted.
-///
-/// # Errors
-/// If the kernel refuses the mount.
+/// Mounts a tmpfs on a directory if it is on disk; those under `/run` are already in memory. Returns whether it mounted
+/// one.
 pub fn keep_in_memory(directory: &Path, name: &str) -> io::Result<bool> {
     if statfs(directory)?.filesystem_type() == TMPFS_MAGIC {
         return Ok(false);

@@ -29,14 +29,18 @@ impl Metrics {
 
     pub fn register(&self, registry: &mut Registry) {
         let group = registry.sub_registry_with_prefix("stack_engine");
-        group.register("container_starts", "Containers whose program was run", self.starts.clone());
-        group.register("container_start_failures", "Starts that failed", self.start_failures.clone());
-        group.register("container_exits", "Containers that ended", self.exits.clone());
-        group.register("container_oom_kills", "Containers that ended short of memory", self.out_of_memory.clone());
-        group.register("container_start_seconds", "From the call to the running program", self.start_seconds.clone());
-        group.register("log_lines_sent", "Lines that log drivers have sent", self.logs.sent.clone());
-        group.register("log_send_failures", "Attempts of log drivers that failed", self.logs.failures.clone());
-        group.register("log_lines_lost", "Lines that log drivers have given up", self.logs.lost_lines.clone());
-        group.register("log_files_lost", "Files rotated away before they were sent", self.logs.lost_files.clone());
+        group.register("container_starts", "Containers started", self.starts.clone());
+        group.register("container_start_failures", "Container starts that failed", self.start_failures.clone());
+        group.register("container_exits", "Containers that exited", self.exits.clone());
+        group.register("container_oom_kills", "Containers that were OOM-killed", self.out_of_memory.clone());
+        group.register(
+            "container_start_seconds",
+            "Time from the start request until the program runs",
+            self.start_seconds.clone(),
+        );
+        group.register("log_lines_sent", "Lines sent by log drivers", self.logs.sent.clone());
+        group.register("log_send_failures", "Failed send attempts of log drivers", self.logs.failures.clone());
+        group.register("log_lines_lost", "Lines dropped by log drivers", self.logs.lost_lines.clone());
+        group.register("log_files_lost", "Log files rotated out before they were sent", self.logs.lost_files.clone());
     }
 }

@@ -1,6 +1,6 @@
-//! Pure. Options of mounts, by their names in mount(8).
+//! Pure. Mount options by their mount(8) names.
 
-/// An option of any mount, as mount(8) has it: a `MOUNT_ATTR_*` bit, and whether it is set or cleared.
+/// Parses a generic mount(8) option into a `MOUNT_ATTR_*` bit and whether to set or clear it.
 pub(crate) fn mount_attribute(option: &str) -> Option<(u64, bool)> {
     Some(match option {
         "ro" => (libc::MOUNT_ATTR_RDONLY, true),

@@ -7,14 +7,14 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 
-/// The kernel looks through its pages for a moment, for reasons of its own, and so long says that they are in use.
+/// Sealing can fail briefly with EBUSY while the kernel itself holds references to the pages, so it is retried.
 const ATTEMPTS: u32 = 100;
 const PAUSE: Duration = Duration::from_millis(50);
 
-/// Closes a file of memory to every change of what it holds and of its seals.
+/// Seals a memfd against any change to its contents or seals.
 ///
 /// # Errors
-/// It cannot be sealed, or somebody goes on using it for writing.
+/// Fails if it cannot be sealed or is still in use for writing.
 pub fn seal(file: impl AsFd) -> io::Result<()> {
     let seals = SealFlag::F_SEAL_SEAL | SealFlag::F_SEAL_SHRINK | SealFlag::F_SEAL_GROW | SealFlag::F_SEAL_WRITE;
     for _ in 1..ATTEMPTS {
@@ -37,24 +37,24 @@ mod tests {
         // SAFETY: the name is a static C string.
         let fd = unsafe { libc::memfd_create(c"sealing".as_ptr(), libc::MFD_CLOEXEC | libc::MFD_ALLOW_SEALING) };
         assert!(fd >= 0);
-        // SAFETY: the kernel has just made this descriptor for us.
+        // SAFETY: the kernel just created this descriptor, and nothing else owns it.
         let mut file = std::fs::File::from(unsafe { OwnedFd::from_raw_fd(fd) });
         file.write_all(b"text").unwrap();
         file
     }
 
-    /// A writable mapping is what makes the kernel say that it is busy, for as long as it is there.
+    /// A writable mapping causes EBUSY for as long as it exists.
     #[test]
-    fn what_is_busy_for_a_moment_is_sealed_afterwards() {
+    fn briefly_busy_file_is_sealed_on_retry() {
         let mut file = memory();
-        // SAFETY: a new mapping of a file of four bytes, at a place that the kernel chooses.
+        // SAFETY: a new mapping of a four-byte file, at an address that the kernel chooses.
         let mapping =
             unsafe { libc::mmap(std::ptr::null_mut(), 4, libc::PROT_WRITE, libc::MAP_SHARED, file.as_raw_fd(), 0) };
         assert_ne!(mapping, libc::MAP_FAILED);
         let mapping = mapping as usize;
         let other = std::thread::spawn(move || {
             std::thread::sleep(3 * PAUSE);
-            // SAFETY: the mapping that was made above, which nobody uses.
+            // SAFETY: the mapping was created above and is unused.
             assert_eq!(unsafe { libc::munmap(mapping as *mut libc::c_void, 4) }, 0);
         });
         seal(&file).unwrap();

@@ -1,15 +1,15 @@
-//! Crash points: positions between two steps where tests kill the process, like `kill -9`. `tests/tests/crashes` finds their
-//! names in the sources, and fails if it misses one.
+//! Crash points: positions between two steps at which tests kill the process, like `kill -9`. `tests/tests/crashes`
+//! finds their names in the sources, and fails if one is not covered.
 //!
-//! Release builds ignore [`crash_point!`]. Others read files in the directory of `STACK_CRASH_POINTS`:
+//! Release builds ignore [`crash_point!`]. Other builds use files in the directory `STACK_CRASH_POINTS`:
 //!
 //! | file | effect |
 //! |---|---|
-//! | `reached` | gets a line for each point |
-//! | `armed` | `start.spawned 1`: the process kills itself the first time at this point |
+//! | `reached` | gets a line for each point reached |
+//! | `armed` | `start.spawned 1`: the process kills itself the first time it reaches this point |
 //! | `held` | the same format: the process writes `holding` and waits until `held` is removed, while the test kills another process |
 
-/// A step of what changes this host has just been taken.
+/// Marks the point right after a step that changes this host's state.
 #[macro_export]
 macro_rules! crash_point {
     ($name:literal) => {
@@ -29,20 +29,20 @@ mod debug {
     use std::sync::{LazyLock, Mutex, PoisonError};
     use std::time::{Duration, Instant};
 
-    /// Where a test says what shall happen; nowhere in the life of a daemon.
+    /// The directory with the test's control files. Unset in production.
     static PLACE: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| std::env::var_os("STACK_CRASH_POINTS").map(PathBuf::from));
 
-    /// What a file names, and how often it was come by since.
+    /// A control file's content, and how often its crash point has been reached since.
     type Meant = Mutex<(String, u32)>;
 
     static ARMED: Meant = Mutex::new((String::new(), 0));
     static HELD: Meant = Mutex::new((String::new(), 0));
 
-    /// Nobody who holds this process takes longer.
+    /// Maximum time that a test may hold this process.
     const LONGEST_HOLD: Duration = Duration::from_secs(60);
 
-    /// What [`crash_point!`](crate::crash_point) calls.
+    /// The implementation of [`crash_point!`](crate::crash_point).
     pub fn reached(name: &str) {
         if let Some(place) = PLACE.as_deref() {
             note(place, name);
@@ -50,7 +50,7 @@ mod debug {
                 hold(place, name);
             }
             if is_meant(place, "armed", &ARMED, name) {
-                // Nothing of this process runs after it, on any thread.
+                // No thread of this process runs after this.
                 let _ = nix::sys::signal::kill(nix::unistd::Pid::this(), nix::sys::signal::Signal::SIGKILL);
                 loop {
                     std::thread::park();
@@ -93,7 +93,7 @@ mod debug {
         use super::*;
 
         #[test]
-        fn what_is_armed_is_met_when_it_was_come_by_so_often() {
+        fn armed_point_triggers_on_the_nth_hit() {
             let place = tempfile::tempdir().unwrap();
             note(place.path(), "a.b");
             assert!(!place.path().join("reached").exists(), "nobody asked");

@@ -1,4 +1,4 @@
-//! Error texts, and crash points for tests.
+//! Error formatting, and crash points for tests.
 
 mod crash_point;
 mod text;

@@ -1,8 +1,8 @@
-//! Pure. Error texts with their causes.
+//! Pure. Formats errors with their causes.
 
 use std::error::Error;
 
-/// An error and its causes in one line, each text once.
+/// Formats an error and its causes on one line, without repeating a message.
 #[must_use]
 pub fn full_text(error: &dyn Error) -> String {
     let mut text = error.to_string();
@@ -40,7 +40,7 @@ mod tests {
     }
 
     #[test]
-    fn causes_follow_and_none_is_told_twice() {
+    fn causes_are_appended_without_duplicates() {
         let full = Failed(io::Error::other("no space left"));
         assert_eq!(full_text(&full), "the record cannot be written: no space left");
         assert_eq!(full_text(&io::Error::other(full)), "the record cannot be written: no space left");

@@ -1,4 +1,4 @@
-//! Pure. Types of containers that stack files, the state of the cluster and the engine share.
+//! Pure. Container types shared by stack files, the cluster state and the engine.
 
 use std::fmt;
 
@@ -12,12 +12,9 @@ pub const LOG_DRIVERS: [&str; 7] = ["fluentd", "gelf", "journald", "json-file", 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Protocol {
-    /// TCP.
     #[default]
     Tcp,
-    /// UDP.
     Udp,
-    /// SCTP.
     Sctp,
 }
 
@@ -32,7 +29,7 @@ impl Protocol {
         }
     }
 
-    /// Its number in the IP header (IANA's registry of protocol numbers).
+    /// The IANA protocol number.
     #[must_use]
     pub const fn number(self) -> u8 {
         match self {
@@ -49,15 +46,15 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// The verdict of a health check.
+/// The status of a health check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Health {
-    /// In its start period, or no probe has ended yet.
+    /// In the start period, or no probe has finished yet.
     Starting,
     /// The last probe succeeded.
     Healthy,
-    /// `retries` probes in a row failed.
+    /// `retries` consecutive probes failed.
     Unhealthy,
 }
 
@@ -65,13 +62,11 @@ pub enum Health {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Ulimit {
-    /// In force.
     pub soft: i64,
-    /// To which a process may raise it.
     pub hard: i64,
 }
 
-/// One host device in a container.
+/// A host device mapped into a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct DeviceMapping {

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-/// What an image says about its containers (OCI image specification, `config`).
+/// An image's defaults for its containers (OCI image specification, `config`).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageDefaults {
-    /// Put before the command.
+    /// Prepended to the command.
     pub entrypoint: Vec<String>,
     /// The command, or the entrypoint's arguments.
     pub command: Vec<String>,
@@ -22,30 +22,29 @@ pub struct ImageDefaults {
     pub volumes: Vec<String>,
     /// A name or number.
     pub stop_signal: Option<String>,
-    /// How its health is found out.
     pub healthcheck: Option<Healthcheck>,
     /// Labels, which its containers inherit.
     pub labels: BTreeMap<String, String>,
-    /// Ports that its programs serve: `80/tcp`.
+    /// For example `80/tcp`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub exposed_ports: Vec<String>,
 }
 
-/// How a container's health is found out. Fields that are `None` are the image's, or the default.
+/// A container's health check. `None` fields fall back to the image's value, then to the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Healthcheck {
     /// `NONE` disables; `CMD` and arguments; `CMD-SHELL` and one shell line. Empty: the image's test.
     pub test: Vec<String>,
-    /// Between two probes; 30 s.
+    /// Time between probes. Default: 30 s.
     pub interval: Option<Duration>,
-    /// After which a probe has failed; 30 s.
+    /// Time after which a probe fails. Default: 30 s.
     pub timeout: Option<Duration>,
-    /// The number of failures in a row that make it unhealthy; 3.
+    /// Consecutive failures that make the container unhealthy. Default: 3.
     pub retries: Option<u32>,
-    /// Failures in this time after the start do not count; none.
+    /// Failures within this time after the start do not count. Default: none.
     pub start_period: Option<Duration>,
-    /// Between two probes in the start period; 5 s.
+    /// Time between probes during the start period. Default: 5 s.
     pub start_interval: Option<Duration>,
 }
 
@@ -74,7 +73,7 @@ struct Config {
 #[serde(rename_all = "PascalCase", default)]
 struct Check {
     test: Option<Vec<String>>,
-    /// These spans are in nanoseconds.
+    /// All durations are in nanoseconds.
     interval: Option<u64>,
     timeout: Option<u64>,
     start_period: Option<u64>,
@@ -82,10 +81,7 @@ struct Check {
     retries: Option<u32>,
 }
 
-/// Reads an image's configuration document.
-///
-/// # Errors
-/// When it is no such document.
+/// Parses the defaults from an image's configuration.
 pub fn image_defaults(document: &[u8]) -> Result<ImageDefaults, serde_json::Error> {
     let config = serde_json::from_slice::<Document>(document)?.config.unwrap_or_default();
     let healthcheck = config.healthcheck.map(|check| Healthcheck {
@@ -115,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_builders_write() {
+    fn builder_output_is_parsed() {
         let text = br#"{"architecture":"amd64","os":"linux","config":{"User":"web","Env":["A=b"],"Entrypoint":null,
             "Cmd":["sh"],"Volumes":{"/data":{}},"StopSignal":"SIGQUIT","Labels":null,
             "Healthcheck":{"Test":["CMD","true"],"Interval":1000000000,"Retries":2}},"rootfs":{"type":"layers"}}"#;

@@ -6,18 +6,18 @@ use std::{fmt, io};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest as _, Sha256};
 
-/// How a digest's text starts. Other algorithms are refused: no registry in use serves content under them.
+/// The prefix of every digest. Other algorithms are rejected, since no registry in use serves them.
 const ALGORITHM: &str = "sha256:";
 
-/// Why a text is no digest.
+/// A string that is not a valid digest.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("`{text}` is not a digest: expected `sha256:` and 64 lower-case hexadecimal digits")]
 pub struct ParseDigestError {
-    /// What was given, cut to a readable length.
+    /// The input, truncated to a readable length.
     pub text: String,
 }
 
-/// The digest of some content: `sha256:` and 64 lower-case hexadecimal digits (OCI image specification, descriptors).
+/// A content digest: `sha256:` and 64 lower-case hexadecimal digits (OCI image specification, descriptors).
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, utoipa::ToSchema)]
 #[schema(value_type = String)]
 pub struct Digest(String);
@@ -31,22 +31,19 @@ impl Digest {
         hasher.finish()
     }
 
-    /// The whole text, with the algorithm.
+    /// The full string, including the algorithm.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// The 64 hexadecimal digits alone.
+    /// Only the 64 hexadecimal digits.
     #[must_use]
     pub fn hex(&self) -> &str {
         &self.0[ALGORITHM.len()..]
     }
 
-    /// From the 64 hexadecimal digits alone.
-    ///
-    /// # Errors
-    /// When they are anything else.
+    /// Parses the 64 hexadecimal digits without the algorithm prefix.
     pub fn from_hex(hex: &str) -> Result<Self, ParseDigestError> {
         format!("{ALGORITHM}{hex}").parse()
     }
@@ -97,7 +94,7 @@ impl<'de> Deserialize<'de> for Digest {
     }
 }
 
-/// Computes a digest of content that arrives in pieces, and counts its bytes.
+/// Computes a digest incrementally and counts the bytes.
 #[derive(Clone, Default)]
 pub struct Hasher {
     state: Sha256,
@@ -105,32 +102,29 @@ pub struct Hasher {
 }
 
 impl Hasher {
-    /// Nothing hashed yet.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The next piece.
     pub fn update(&mut self, piece: &[u8]) {
         self.state.update(piece);
         self.bytes += piece.len() as u64;
     }
 
-    /// How many bytes came so far.
+    /// The number of bytes hashed so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// The digest of all that came.
     #[must_use]
     pub fn finish(self) -> Digest {
         Digest(format!("{ALGORITHM}{}", hex::encode(self.state.finalize())))
     }
 }
 
-/// For what is written to several places. It never fails.
+/// Allows using the hasher as one target of a tee. Never fails.
 impl io::Write for Hasher {
     fn write(&mut self, piece: &[u8]) -> io::Result<usize> {
         self.update(piece);
@@ -149,13 +143,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_digest_of_nothing_is_the_known_one() {
+    fn empty_input_has_the_well_known_digest() {
         let known = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         assert_eq!(Digest::of(b"").as_str(), known);
     }
 
     #[test]
-    fn other_algorithms_upper_case_and_wrong_lengths_are_refused() {
+    fn other_algorithms_upper_case_and_wrong_lengths_are_rejected() {
         let hex = "e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
         for text in
             [format!("sha512:{hex}"), format!("sha256:{}", hex.to_uppercase()), format!("sha256:{hex}0"), hex.into()]
@@ -180,7 +174,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text in ".{0,80}") {
+        fn arbitrary_text_does_not_panic(text in ".{0,80}") {
             let _ = text.parse::<Digest>();
         }
     }

@@ -1,5 +1,5 @@
-//! Pure. Manifests, indexes and configurations of images, and the selection of a platform. Formats: OCI image specification 1.1
-//! and Docker's image manifest version 2, schema 2.
+//! Pure. Image manifests, indexes and configurations, and platform selection. Formats: OCI image specification 1.1 and
+//! Docker's image manifest version 2, schema 2.
 
 use std::fmt;
 
@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::digest::Digest;
 
-/// The most bytes that a manifest or an index may have; registries hold them to 4 MiB as well.
+/// Maximum size of a manifest or an index. Registries also limit them to 4 MiB.
 pub const MANIFEST_LIMIT: u64 = 4 << 20;
-/// The most bytes that a configuration may have.
+/// Maximum size of a configuration.
 pub const CONFIGURATION_LIMIT: u64 = 8 << 20;
 
 /// Media type of an OCI manifest.
@@ -21,44 +21,42 @@ pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
 pub const OCI_CONFIGURATION: &str = "application/vnd.oci.image.config.v1+json";
 /// Media type of an uncompressed OCI layer.
 pub const OCI_LAYER: &str = "application/vnd.oci.image.layer.v1.tar";
-/// Media type of an OCI layer compressed by gzip.
+/// Media type of a gzip-compressed OCI layer.
 pub const OCI_LAYER_GZIP: &str = "application/vnd.oci.image.layer.v1.tar+gzip";
-/// Media type of an OCI layer compressed by Zstandard.
+/// Media type of a Zstandard-compressed OCI layer.
 pub const OCI_LAYER_ZSTD: &str = "application/vnd.oci.image.layer.v1.tar+zstd";
-/// Media type of Docker's layer, which is compressed by gzip.
+/// Media type of Docker's gzip-compressed layer.
 pub const DOCKER_LAYER_GZIP: &str = "application/vnd.docker.image.rootfs.diff.tar.gzip";
 /// Media type of Docker's manifest.
 pub const DOCKER_MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
-/// Media type of Docker's list of manifests.
+/// Media type of Docker's manifest list.
 pub const DOCKER_LIST: &str = "application/vnd.docker.distribution.manifest.list.v2+json";
 
 /// A reference to content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Descriptor {
-    /// The media type.
     #[serde(default)]
     pub media_type: String,
-    /// The digest.
     pub digest: Digest,
-    /// Its length in bytes.
+    /// In bytes.
     pub size: u64,
-    /// In an index: what it runs on.
+    /// In an index: the platform of the referenced image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<Platform>,
-    /// Notes, among them names in an OCI layout.
+    /// In an OCI layout, these include the image's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub annotations: Option<std::collections::BTreeMap<String, String>>,
 }
 
-/// What an image runs on, in Go's words as the specification has them.
+/// An image's platform, using Go's names as the specification requires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Platform {
     /// `amd64`, `arm64`, …
     pub architecture: String,
     /// `linux`.
     pub os: String,
-    /// The architecture's level: `v2` of `amd64`, `v7` of `arm`.
+    /// The architecture variant, such as `v2` for `amd64` or `v7` for `arm`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
 }
@@ -71,7 +69,7 @@ impl fmt::Display for Platform {
 }
 
 impl Platform {
-    /// What this program was built for, with the highest level that its processor has.
+    /// The platform that this binary was built for, with the highest variant that the CPU supports.
     #[must_use]
     pub fn of_this_host() -> Self {
         let (architecture, variant) = match std::env::consts::ARCH {
@@ -86,8 +84,8 @@ impl Platform {
         Self { architecture: architecture.to_owned(), os: "linux".to_owned(), variant: variant.map(str::to_owned) }
     }
 
-    /// The level to state for an image that is made here: only where leaving it out would mean another one. The host's own
-    /// level of `amd64` says what it can run, not what an image needs.
+    /// The variant to record in an image built here, only if omitting it would imply a different one. The host's
+    /// `amd64` level describes what it can run, not what an image needs.
     #[must_use]
     pub fn architecture_variant(&self) -> Option<&str> {
         match self.architecture.as_str() {
@@ -96,7 +94,7 @@ impl Platform {
         }
     }
 
-    /// The level as a number; what gives none has its architecture's usual one.
+    /// The variant as a number, or the architecture's default if none is given.
     fn level(&self) -> Option<u32> {
         let usual = match self.architecture.as_str() {
             "arm64" => 8,
@@ -113,14 +111,14 @@ impl Platform {
         }
     }
 
-    /// How well an image for `offered` runs here: nothing if not at all, else more is better.
+    /// Scores how well an image for `offered` runs here; higher is better. `None` if it cannot run.
     #[must_use]
     pub fn suits(&self, offered: &Self) -> Option<u32> {
         if offered.os != self.os {
             return None;
         }
         if offered.architecture != self.architecture {
-            // What processors run beside their own, worse than anything of their own.
+            // Compatible foreign architectures rank below any native variant.
             return match (self.architecture.as_str(), offered.architecture.as_str()) {
                 ("amd64", "386") => Some(0),
                 ("arm64", "arm") => offered.level().filter(|level| *level <= 8).map(|_| 0),
@@ -174,93 +172,75 @@ const fn schema() -> u32 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Manifest {
-    /// Always 2; some builders leave it out.
+    /// Always 2; some builders omit it.
     #[serde(default = "schema")]
     pub schema_version: u32,
-    /// What this document is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_type: Option<String>,
-    /// Its configuration.
     pub config: Descriptor,
     /// Its layers, lowest first.
     #[serde(deserialize_with = "list_or_null")]
     pub layers: Vec<Descriptor>,
 }
 
-/// The same image for several platforms.
+/// A list of manifests of one image for several platforms.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Index {
-    /// Always 2; some builders leave it out.
+    /// Always 2; some builders omit it.
     #[serde(default = "schema")]
     pub schema_version: u32,
-    /// What this document is.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub media_type: Option<String>,
-    /// What there is.
     #[serde(deserialize_with = "list_or_null")]
     pub manifests: Vec<Descriptor>,
 }
 
-/// What a reference can lead to.
+/// The document that a reference resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Document {
-    /// An image.
     Manifest(Manifest),
-    /// A choice of images.
     Index(Index),
 }
 
-/// Why a document cannot be used.
+/// An invalid or unsupported document.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
-    /// It is not what it should be.
     #[error("{digest} is not a valid {what}")]
     Malformed {
-        /// The digest.
         digest: Digest,
-        /// What it should be.
+        /// The expected document type.
         what: &'static str,
-        /// The cause.
         source: serde_json::Error,
     },
-    /// It is valid, and of a kind that cannot be run.
+    /// The document is valid, but not a runnable image.
     #[error("{digest} is {what}, which cannot be run")]
     Unsupported {
-        /// The digest.
         digest: Digest,
-        /// The subject, as the message names it.
+        /// Describes the document in the message.
         what: String,
     },
-    /// Configuration and manifest do not belong together.
-    #[error("the configuration {digest} lists {diff_ids} layers and its manifest {layers}")]
-    LayersDiffer {
-        /// The configuration.
-        digest: Digest,
-        /// Layers of the configuration.
-        diff_ids: usize,
-        /// Layers of the manifest.
-        layers: usize,
-    },
-    /// No image of the index runs here.
-    #[error("there is no image for {wanted}; there is {}", if available.is_empty() { "none at all".to_owned() } else { available.join(", ") })]
+    /// The configuration and the manifest disagree on the number of layers.
+    #[error("the configuration {digest} lists {diff_ids} layers but its manifest lists {layers}")]
+    LayersDiffer { digest: Digest, diff_ids: usize, layers: usize },
+    /// No image in the index runs on this host.
+    #[error("no image for {wanted}; available: {}", if available.is_empty() { "none".to_owned() } else { available.join(", ") })]
     NoPlatform {
-        /// What this host is.
+        /// This host's platform.
         wanted: Platform,
-        /// What there is.
         available: Vec<String>,
     },
 }
 
-/// Programs in Go write `null` for an empty list.
+/// Go programs write `null` for an empty list.
 fn list_or_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<Descriptor>, D::Error> {
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-/// Reads a manifest or an index. What it says it is decides, and only where it says nothing its form.
+/// Parses a manifest or an index. The media type decides which; without one, the structure does.
 ///
 /// # Errors
-/// When it is neither, or one of an abandoned or unknown kind.
+/// Fails if it is neither, or of an obsolete or unknown type.
 pub fn parse_document(digest: &Digest, bytes: &[u8]) -> Result<Document, DocumentError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -273,9 +253,9 @@ pub fn parse_document(digest: &Digest, bytes: &[u8]) -> Result<Document, Documen
     let malformed = |what| move |source| DocumentError::Malformed { digest: digest.clone(), what, source };
     let outline: Outline = serde_json::from_slice(bytes).map_err(malformed("manifest"))?;
     let unsupported = |what| Err(DocumentError::Unsupported { digest: digest.clone(), what });
-    // Programs in Go write 0 for a version that they did not set.
+    // Go programs write 0 for an unset version.
     if ![0, 2].contains(&outline.schema_version) {
-        return unsupported(format!("a manifest of schema {}", outline.schema_version));
+        return unsupported(format!("a schema {} manifest", outline.schema_version));
     }
     let is_index = match outline.media_type.as_deref() {
         Some(OCI_INDEX | DOCKER_LIST) => true,
@@ -292,16 +272,16 @@ pub fn parse_document(digest: &Digest, bytes: &[u8]) -> Result<Document, Documen
     }
 }
 
-/// The image of an index that suits a platform best; the first of equals.
+/// Selects the index entry that best matches a platform, preferring the first on a tie.
 ///
 /// # Errors
-/// When none does.
+/// Fails if none matches.
 pub fn choose<'a>(index: &'a Index, wanted: &Platform) -> Result<&'a Descriptor, DocumentError> {
     let mut best: Option<(u32, &Descriptor)> = None;
     for descriptor in &index.manifests {
         let fits = match &descriptor.platform {
             Some(platform) => wanted.suits(platform),
-            // An index of one image need not say what it runs on, and an index within an index does not.
+            // A single-image index may omit the platform, and a nested index always does.
             None if index.manifests.len() == 1 || is_index(descriptor) => Some(0),
             None => None,
         };
@@ -317,7 +297,7 @@ pub fn choose<'a>(index: &'a Index, wanted: &Platform) -> Result<&'a Descriptor,
             .manifests
             .iter()
             .filter_map(|descriptor| descriptor.platform.as_ref())
-            // Attestations are listed as images of an unknown platform.
+            // Attestations are listed as images with an unknown platform.
             .filter(|platform| platform.architecture != "unknown")
             .take(32)
             .map(ToString::to_string)
@@ -329,19 +309,14 @@ fn is_index(descriptor: &Descriptor) -> bool {
     matches!(descriptor.media_type.as_str(), OCI_INDEX | DOCKER_LIST)
 }
 
-/// A configuration and the digests of its layers' uncompressed archives, lowest first.
+/// A configuration and the digests of its uncompressed layers, lowest first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Configuration {
-    /// The document.
     pub document: ImageConfiguration,
-    /// The layers.
     pub diff_ids: Vec<Digest>,
 }
 
-/// Reads a configuration and checks that it belongs to a manifest of this many layers.
-///
-/// # Errors
-/// When it is no image's configuration, or another image's.
+/// Parses a configuration and checks that it matches a manifest with this many layers.
 pub fn parse_configuration(digest: &Digest, bytes: &[u8], layers: usize) -> Result<Configuration, DocumentError> {
     let malformed = |source| DocumentError::Malformed { digest: digest.clone(), what: "image configuration", source };
     let mut members: serde_json::Map<String, serde_json::Value> = serde_json::from_slice(bytes).map_err(malformed)?;
@@ -365,7 +340,8 @@ pub fn parse_configuration(digest: &Digest, bytes: &[u8], layers: usize) -> Resu
     Ok(Configuration { document, diff_ids })
 }
 
-/// Docker runs images of old or home-made tools that leave out the platform, name it as `uname` does, or have `null` for no layers.
+/// Fixes up configurations from old or custom tools that Docker tolerates: a missing platform, `uname`-style
+/// architecture names, or `null` for no layers.
 fn normalize(configuration: &mut serde_json::Map<String, serde_json::Value>) {
     let host = Platform::of_this_host();
     for (key, default) in [("os", host.os), ("architecture", host.architecture)] {
@@ -384,10 +360,10 @@ fn normalize(configuration: &mut serde_json::Map<String, serde_json::Value>) {
     }
 }
 
-/// The manifest of an image that came without one. The same content gives the same bytes on every host.
+/// Builds a manifest for an image that came without one. The same content gives the same bytes on every host.
 ///
 /// # Errors
-/// Never in practice: these types always have a JSON form.
+/// Never fails in practice: these types always serialize.
 pub fn build_manifest(
     config: (Digest, u64),
     layers: Vec<(&'static str, Digest, u64)>,
@@ -407,8 +383,8 @@ pub fn build_manifest(
     })
 }
 
-/// A manifest with another configuration and one more layer, compressed by gzip; each is called as the family of the manifest
-/// calls such things.
+/// Replaces a manifest's configuration and appends a gzip layer, using the manifest's own family of media types (OCI or
+/// Docker).
 #[must_use]
 pub fn add_layer(mut manifest: Manifest, config: (Digest, u64), layer: (Digest, u64)) -> Manifest {
     let is_docker = manifest.media_type.as_deref() == Some(DOCKER_MANIFEST);

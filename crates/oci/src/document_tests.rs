@@ -48,14 +48,14 @@ fn the_best_variant_that_runs_here_is_chosen() {
 }
 
 #[test]
-fn a_missing_platform_says_what_there_is() {
+fn missing_platform_error_lists_the_available_ones() {
     let offered = index(&[Some(platform("arm64", Some("v8"))), Some(platform("unknown", None))]);
     let error = choose(&offered, &platform("amd64", Some("v2"))).unwrap_err();
-    assert_eq!(error.to_string(), "there is no image for linux/amd64/v2; there is linux/arm64/v8");
+    assert_eq!(error.to_string(), "no image for linux/amd64/v2; available: linux/arm64/v8");
 }
 
 #[test]
-fn documents_are_told_apart() {
+fn manifests_and_indexes_are_distinguished() {
     let digest = Digest::of(b"");
     let descriptor = format!(r#"{{"mediaType":"x","digest":"{digest}","size":1}}"#);
     let manifest = format!(r#"{{"schemaVersion":2,"config":{descriptor},"layers":[{descriptor}]}}"#);
@@ -66,7 +66,7 @@ fn documents_are_told_apart() {
     assert!(matches!(parse_document(&digest, confused.as_bytes()), Err(DocumentError::Malformed { .. })));
     let old = br#"{"schemaVersion":1,"fsLayers":[]}"#;
     let error = parse_document(&digest, old).unwrap_err().to_string();
-    assert_eq!(error, format!("{digest} is a manifest of schema 1, which cannot be run"));
+    assert_eq!(error, format!("{digest} is a schema 1 manifest, which cannot be run"));
     let other = br#"{"schemaVersion":2,"mediaType":"application/x"}"#;
     assert!(matches!(parse_document(&digest, other), Err(DocumentError::Unsupported { .. })));
 }
@@ -78,7 +78,7 @@ fn a_built_manifest_has_always_the_same_bytes() {
 }
 
 #[test]
-fn a_configuration_of_another_image_is_refused() {
+fn configuration_of_another_image_is_rejected() {
     let digest = Digest::of(b"");
     let text = format!(
         r#"{{"architecture":"amd64","os":"linux","rootfs":{{"type":"layers","diff_ids":["{digest}"]}},"config":{{"Cmd":["x"]}}}}"#
@@ -93,7 +93,7 @@ fn a_configuration_of_another_image_is_refused() {
 
 proptest! {
     #[test]
-    fn no_bytes_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), text in "\\{.{0,80}\\}") {
+    fn arbitrary_bytes_do_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), text in "\\{.{0,80}\\}") {
         let digest = Digest::of(b"");
         let _ = parse_document(&digest, &bytes);
         let _ = parse_document(&digest, text.as_bytes());
@@ -101,7 +101,7 @@ proptest! {
     }
 
     #[test]
-    fn what_is_chosen_runs_here(variants in prop::collection::vec(prop::option::of(1u8..6), 0..6), have in 1u8..6) {
+    fn chosen_image_is_compatible(variants in prop::collection::vec(prop::option::of(1u8..6), 0..6), have in 1u8..6) {
         let offered: Vec<_> =
             variants.iter().map(|level| Some(platform("amd64", level.map(|level| format!("v{level}")).as_deref()))).collect();
         let wanted = platform("amd64", Some(&format!("v{have}")));

@@ -1,5 +1,5 @@
-//! Pure. Digests, names, manifests and configurations of images (OCI image specification 1.1, Docker's image manifest version 2),
-//! and types of containers that the cluster and the engine share.
+//! Pure. Image digests, names, manifests and configurations (OCI image specification 1.1, Docker's image manifest
+//! version 2), and container types shared by the cluster and the engine.
 
 pub mod container;
 pub mod defaults;

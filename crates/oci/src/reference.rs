@@ -1,74 +1,58 @@
-//! Pure. Image names by Docker's rules: `[registry/]repository[:tag][@digest]`. `docker.io` and `library/` are the defaults, and
-//! the tag is `latest` without tag and digest. The grammar is that of the distribution project's reference package.
+//! Pure. Image names following Docker's rules: `[registry/]repository[:tag][@digest]`. `docker.io` and `library/` are
+//! the defaults, and the tag defaults to `latest` if there is no digest. The grammar is that of the distribution
+//! project's reference package.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::digest::{Digest, ParseDigestError};
 
-/// The registry of a name that gives none.
+/// The registry of a name that specifies none.
 pub const DEFAULT_REGISTRY: &str = "docker.io";
-/// The tag of a name that gives none.
+/// The tag of a name that specifies none.
 pub const DEFAULT_TAG: &str = "latest";
-/// The most characters that registry and repository may have together.
+/// Maximum combined length of registry and repository.
 const NAME_LIMIT: usize = 255;
-/// The most characters that a tag may have.
+/// Maximum tag length.
 const TAG_LIMIT: usize = 128;
 
-/// Why a text is no image name.
+/// A string that is not a valid image name.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ParseReferenceError {
-    /// Nothing, or only a tag or digest.
+    /// Empty, or only a tag or digest.
     #[error("an image name cannot be empty")]
     Empty,
-    /// The repository has a character or form that is not allowed.
     #[error(
-        "`{text}` is no image name: `{part}` may only hold lower-case letters and digits, separated by `.`, `_`, `__` or `-`"
+        "`{text}` is not a valid image name: `{part}` may only contain lower-case letters and digits, separated by \
+         `.`, `_`, `__` or `-`"
     )]
     BadRepository {
-        /// The whole text.
         text: String,
-        /// The component that is wrong.
+        /// The invalid path component.
         part: String,
     },
-    /// The registry is no host and port.
-    #[error("`{text}` is no image name: `{registry}` is not a registry's host name and port")]
+    #[error("`{text}` is not a valid image name: `{registry}` is not a registry hostname and port")]
     BadRegistry {
-        /// The whole text.
         text: String,
-        /// What stands before the first slash.
+        /// The part before the first slash.
         registry: String,
     },
-    /// The tag is not allowed.
     #[error(
-        "`{text}` is no image name: the tag `{tag}` may only hold letters, digits, `_`, `.` and `-`, at most 128, and not begin with `.` or `-`"
+        "`{text}` is not a valid image name: the tag `{tag}` may only contain up to 128 letters, digits, `_`, `.` \
+         and `-`, and must not start with `.` or `-`"
     )]
-    BadTag {
-        /// The whole text.
-        text: String,
-        /// The tag.
-        tag: String,
-    },
-    /// What follows `@` is no digest.
-    #[error("`{text}` is no image name")]
-    BadDigest {
-        /// The whole text.
-        text: String,
-        /// What is wrong with the digest.
-        source: ParseDigestError,
-    },
-    /// It is too long.
-    #[error("an image name may have 255 characters, this one has {length}")]
-    TooLong {
-        /// How many it has.
-        length: usize,
-    },
-    /// 64 hexadecimal digits are always an identifier, never a name.
-    #[error("`{0}` is an image's identifier, not a name")]
+    BadTag { text: String, tag: String },
+    /// The part after `@` is not a digest.
+    #[error("`{text}` is not a valid image name")]
+    BadDigest { text: String, source: ParseDigestError },
+    #[error("an image name is limited to 255 characters, but this one has {length}")]
+    TooLong { length: usize },
+    /// 64 hexadecimal digits always denote an image id, never a name.
+    #[error("`{0}` is an image id, not a name")]
     IsIdentifier(String),
 }
 
-/// Where an image is to be had: a registry, a repository in it, and a tag or a digest or both.
+/// An image reference: a registry, a repository, and a tag, a digest or both.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Reference {
     registry: String,
@@ -78,7 +62,7 @@ pub struct Reference {
 }
 
 impl Reference {
-    /// The registry's host name and port as names show it: `docker.io`, `localhost:5000`.
+    /// The registry's hostname and port as they appear in names: `docker.io`, `localhost:5000`.
     #[must_use]
     pub fn registry(&self) -> &str {
         &self.registry
@@ -90,49 +74,49 @@ impl Reference {
         &self.repository
     }
 
-    /// The tag; there is none only where there is a digest.
+    /// The tag. It can only be absent if there is a digest.
     #[must_use]
     pub fn tag(&self) -> Option<&str> {
         self.tag.as_deref()
     }
 
-    /// The digest, where the name pins one.
+    /// The digest, if the name pins one.
     #[must_use]
     pub fn digest(&self) -> Option<&Digest> {
         self.digest.as_ref()
     }
 
-    /// Registry and repository alone: `docker.io/library/busybox`.
+    /// Only the registry and repository: `docker.io/library/busybox`.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{}/{}", self.registry, self.repository)
     }
 
-    /// The same name, pinned to a digest; the tag stays as a note of where it came from.
+    /// The same name pinned to a digest. The tag is kept to show its origin.
     #[must_use]
     pub fn pinned(&self, digest: &Digest) -> Self {
         Self { digest: Some(digest.clone()), ..self.clone() }
     }
 
-    /// The digest in the same repository, without a tag.
+    /// A reference to the digest in the same repository, without a tag.
     #[must_use]
     pub fn only(&self, digest: &Digest) -> Self {
         Self { tag: None, digest: Some(digest.clone()), ..self.clone() }
     }
 
-    /// `name:tag` in full, under which a record keeps it, where there is a tag.
+    /// The full `name:tag` that image records use, if there is a tag.
     #[must_use]
     pub fn tagged_name(&self) -> Option<String> {
         self.tag.as_ref().map(|tag| format!("{}:{tag}", self.name()))
     }
 
-    /// As people write it: without `docker.io/` and `library/`, with the tag or digest.
+    /// The short form, without `docker.io/` and `library/`, but with the tag or digest.
     #[must_use]
     pub fn familiar(&self) -> String {
         let full = self.to_string();
         let Some(rest) = full.strip_prefix("docker.io/") else { return full };
         match rest.strip_prefix("library/") {
-            // Only where the short form means the same: `library/a/b` does not.
+            // Only shorten if the meaning is preserved, which is not the case for `library/a/b`.
             Some(short) if !self.repository["library/".len()..].contains('/') => short.to_owned(),
             _ => rest.to_owned(),
         }
@@ -249,7 +233,7 @@ fn is_host_and_port(registry: &str) -> bool {
         })
 }
 
-/// Whether a text is a tag: at most 128 letters, digits, `_`, `.` and `-`, of which the last two do not begin it.
+/// Whether a string is a valid tag: at most 128 letters, digits, `_`, `.` and `-`, not starting with `.` or `-`.
 #[must_use]
 pub fn is_tag(tag: &str) -> bool {
     (1..=TAG_LIMIT).contains(&tag.len())
@@ -257,7 +241,7 @@ pub fn is_tag(tag: &str) -> bool {
         && !tag.starts_with(['.', '-'])
 }
 
-/// Whether a text names a repository of a registry, as the distribution specification has it: components between slashes.
+/// Whether a string is a valid repository name per the distribution specification: slash-separated components.
 #[must_use]
 pub fn is_repository(name: &str) -> bool {
     name.len() <= NAME_LIMIT && name.split('/').all(is_component)
@@ -285,7 +269,7 @@ mod tests {
     const DIGEST: &str = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
 
     #[test]
-    fn names_mean_what_docker_makes_of_them() {
+    fn names_are_parsed_like_docker_does() {
         for (text, full, familiar) in [
             ("busybox", "docker.io/library/busybox:latest", "busybox:latest"),
             ("busybox:1", "docker.io/library/busybox:1", "busybox:1"),
@@ -309,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_name_is_refused_with_its_reason() {
+    fn invalid_names_are_rejected_with_a_reason() {
         use ParseReferenceError as E;
         assert!(matches!("".parse::<Reference>(), Err(E::Empty)));
         assert!(matches!(":tag".parse::<Reference>(), Err(E::Empty)));
@@ -329,12 +313,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "\\PC{0,60}") {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,60}") {
             let _ = text.parse::<Reference>();
         }
 
         #[test]
-        fn what_is_printed_reads_back(text in "([a-z]{1,5}(\\.[a-z]{1,3}(:[1-9][0-9]{0,3})?)?/)?[a-z0-9]{1,5}([._-][a-z0-9]{1,3}){0,2}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,5})?") {
+        fn displayed_names_round_trip(text in "([a-z]{1,5}(\\.[a-z]{1,3}(:[1-9][0-9]{0,3})?)?/)?[a-z0-9]{1,5}([._-][a-z0-9]{1,3}){0,2}(:[A-Za-z0-9_][A-Za-z0-9_.-]{0,5})?") {
             let reference: Reference = text.parse().unwrap();
             prop_assert_eq!(reference.to_string().parse::<Reference>(), Ok(reference.clone()));
             prop_assert_eq!(reference.familiar().parse::<Reference>(), Ok(reference));

@@ -1,10 +1,10 @@
-//! Pure. Names of registries, in image names and in logins.
+//! Pure. Registry names in image names and logins.
 
-/// Docker's own, which names of images leave out.
+/// Docker Hub, which image names may omit.
 const USUAL: &str = "docker.io";
 
-/// The registry's host and port of an image reference: what stands before the first `/` where that looks like a host
-/// (has a `.` or a `:`, or is `localhost`), else Docker's own. The rule is Docker's.
+/// The registry host and port of an image reference. By Docker's rule, it is the part before the first `/` if that
+/// looks like a host (contains `.` or `:`, or is `localhost`), otherwise Docker Hub.
 #[must_use]
 pub fn registry_of(reference: &str) -> &str {
     match reference.split_once('/') {
@@ -13,8 +13,8 @@ pub fn registry_of(reference: &str) -> &str {
     }
 }
 
-/// The registry that an address for logins means: `https://index.docker.io/v1/` is `docker.io`, and `https://ghcr.io/` is
-/// `ghcr.io`.
+/// Normalizes a login address to a registry name: `https://index.docker.io/v1/` is `docker.io`, and `https://ghcr.io/`
+/// is `ghcr.io`.
 #[must_use]
 pub fn registry_name(address: &str) -> &str {
     let rest = address.split_once("://").map_or(address, |(_, rest)| rest);

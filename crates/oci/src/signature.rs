@@ -1,5 +1,6 @@
-//! Pure. The signatures of cosign. Version 2 puts them at the tag `sha256-HEX.sig`: a layer is the signed text, an annotation the
-//! signature. Version 3 puts a bundle of Sigstore at each referrer of the image: an envelope (DSSE) with an in-toto statement.
+//! Pure. Cosign signatures. Version 2 stores them under the tag `sha256-HEX.sig`, with the signed payload as a layer
+//! and the signature as an annotation. Version 3 stores a Sigstore bundle in each referrer of the image: a DSSE
+//! envelope with an in-toto statement.
 
 use serde::Deserialize;
 
@@ -7,21 +8,21 @@ use crate::digest::Digest;
 
 /// The artifact type of bundles.
 pub const BUNDLE: &str = "application/vnd.dev.sigstore.bundle.v0.3+json";
-/// The media type of signed texts.
+/// The media type of signed payloads.
 const SIMPLE_SIGNING: &str = "application/vnd.dev.cosign.simplesigning.v1+json";
 /// The annotation with the signature, in base64.
 const SIGNATURE: &str = "dev.cosignproject.cosign/signature";
-/// The predicate of a statement that is a signature, and no other attestation.
+/// The predicate type that distinguishes a signature from other attestations.
 const SIGNED: &str = "https://sigstore.dev/cosign/sign/v1";
 
-/// A signature with what it signs.
+/// A signature and its payload.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Signature {
-    /// The bytes that the signature is for.
+    /// The signed bytes.
     pub signed: Vec<u8>,
     /// The signature, in base64.
     pub signature: String,
-    /// The image that the signed text names.
+    /// The image that the payload names.
     pub image: Digest,
 }
 
@@ -31,7 +32,7 @@ pub fn signature_tag(image: &Digest) -> String {
     format!("sha256-{}.sig", image.hex())
 }
 
-/// The tag of an image's referrers, at registries that do not list them.
+/// The fallback tag for an image's referrers, on registries without the referrers API.
 #[must_use]
 pub fn referrers_tag(image: &Digest) -> String {
     format!("sha256-{}", image.hex())
@@ -53,7 +54,7 @@ struct Layer {
     annotations: std::collections::BTreeMap<String, String>,
 }
 
-/// The signed texts that a manifest at [`signature_tag`] names, each with its signature.
+/// The payload digests and signatures in a manifest at [`signature_tag`].
 #[must_use]
 pub fn signed_texts(manifest: &[u8]) -> Vec<(Digest, String)> {
     let layers = serde_json::from_slice::<Layers>(manifest).map_or_else(|_| Vec::new(), |manifest| manifest.layers);
@@ -61,14 +62,14 @@ pub fn signed_texts(manifest: &[u8]) -> Vec<(Digest, String)> {
     signed.filter_map(|mut layer| Some((layer.digest, layer.annotations.remove(SIGNATURE)?))).collect()
 }
 
-/// The bundles that the manifest of a referrer names.
+/// The bundle digests in a referrer's manifest.
 #[must_use]
 pub fn bundles(manifest: &[u8]) -> Vec<Digest> {
     let layers = serde_json::from_slice::<Layers>(manifest).map_or_else(|_| Vec::new(), |manifest| manifest.layers);
     layers.into_iter().filter(|layer| layer.media_type == BUNDLE).map(|layer| layer.digest).collect()
 }
 
-/// Reads a signed text.
+/// Parses a signed payload.
 #[must_use]
 pub fn of_text(text: Vec<u8>, signature: String) -> Option<Signature> {
     #[derive(Deserialize)]
@@ -88,7 +89,7 @@ pub fn of_text(text: Vec<u8>, signature: String) -> Option<Signature> {
     Some(Signature { signed: text, signature, image: digest })
 }
 
-/// Reads a bundle. `decode` reads base64.
+/// Parses a bundle. `decode` decodes base64.
 #[must_use]
 pub fn of_bundle(bundle: &[u8], decode: impl Fn(&str) -> Option<Vec<u8>>) -> Vec<Signature> {
     #[derive(Deserialize)]
@@ -129,7 +130,7 @@ pub fn of_bundle(bundle: &[u8], decode: impl Fn(&str) -> Option<Vec<u8>>) -> Vec
         if statement.predicate_type != SIGNED {
             return None;
         }
-        // The encoding before authentication of the envelope's specification.
+        // The DSSE pre-authentication encoding (PAE).
         let mut signed = format!("DSSEv1 {} {payload_type} {} ", payload_type.len(), payload.len()).into_bytes();
         signed.extend(payload);
         let images: Vec<Digest> =
@@ -154,7 +155,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_signed_text_names_its_image() {
+    fn signed_payload_names_its_image() {
         let image = Digest::of(b"image");
         let text = format!(
             r#"{{"critical":{{"identity":{{"docker-reference":"app"}},"image":{{"docker-manifest-digest":"{image}"}},"type":"cosign container image signature"}},"optional":null}}"#
@@ -181,7 +182,7 @@ mod tests {
             );
             let bundle = serde_json::json!({ "mediaType": BUNDLE, "dsseEnvelope": {
                 "payload": statement, "payloadType": "application/vnd.in-toto+json", "signatures": [{ "sig": "MEU=" }] } });
-            // The test's base64 is the text itself.
+            // Use the identity function in place of base64.
             of_bundle(bundle.to_string().as_bytes(), |text| Some(text.as_bytes().to_vec()))
         };
         let found = bundle(SIGNED);
@@ -192,7 +193,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "\\PC{0,200}") {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,200}") {
             let _ = (signed_texts(text.as_bytes()), bundles(text.as_bytes()), of_text(text.clone().into_bytes(), String::new()));
             let _ = of_bundle(text.as_bytes(), |text| Some(text.as_bytes().to_vec()));
         }

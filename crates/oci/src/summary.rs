@@ -1,4 +1,4 @@
-//! Pure. The parts of a manifest that a registry needs: the content that it refers to, and its place among referrers.
+//! Pure. The parts of a manifest that a registry needs: the content that it references, and its referrer metadata.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,17 +8,16 @@ use utoipa::ToSchema;
 use crate::digest::Digest;
 use crate::document::{DOCKER_LIST, DOCKER_MANIFEST, OCI_INDEX, OCI_MANIFEST};
 
-/// The most references of one manifest.
+/// Maximum references per manifest.
 const MOST_REFERENCES: usize = 4096;
 
-/// A manifest, an index or an artifact of a registry, without its text.
+/// The metadata of a manifest, index or artifact in a registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ManifestSummary {
-    /// Its media type.
     pub media_type: String,
     /// Its length in bytes.
     pub bytes: u64,
-    /// Its configuration and layers, with their lengths in bytes. Layers that lie at other addresses are left out.
+    /// The configuration and layers, with their sizes in bytes. Foreign layers are omitted.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub blobs: BTreeMap<Digest, u64>,
     /// The manifests of an index.
@@ -27,36 +26,26 @@ pub struct ManifestSummary {
     /// The manifest that it describes or signs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub subject: Option<Digest>,
-    /// Its type as an artifact; the media type of its configuration where it names none.
+    /// The artifact type, defaulting to the configuration's media type.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub artifact_type: Option<String>,
-    /// Its annotations, where it has a subject.
+    /// The annotations, if it has a subject.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
 }
 
-/// Why a registry does not take a manifest.
+/// Why a registry rejects a manifest.
 #[derive(Debug, thiserror::Error)]
 pub enum SummaryError {
-    /// It is no manifest.
     #[error("it is not a valid manifest")]
     Malformed(#[from] serde_json::Error),
-    /// It is of an abandoned form.
     #[error("manifests of schema {0} are not supported; push the image with a current client")]
     Schema(u32),
-    /// Its media type differs from that of the request.
-    #[error("the manifest is a `{stated}`, but the request says `{requested}`")]
-    OtherType {
-        /// The manifest's own.
-        stated: String,
-        /// That of the request.
-        requested: String,
-    },
-    /// Its type is not known.
-    #[error("`{0}` is not a media type of manifests")]
+    #[error("the manifest's media type is `{stated}`, but the request specifies `{requested}`")]
+    OtherType { stated: String, requested: String },
+    #[error("`{0}` is not a manifest media type")]
     UnknownType(String),
-    /// It refers to too much.
-    #[error("it refers to more than {MOST_REFERENCES} documents and layers")]
+    #[error("it references more than {MOST_REFERENCES} documents and layers")]
     TooMany,
 }
 
@@ -89,10 +78,7 @@ struct Reference {
 }
 
 impl ManifestSummary {
-    /// Reads a manifest. `requested` is the media type of the request that brought it.
-    ///
-    /// # Errors
-    /// See [`SummaryError`].
+    /// Parses a manifest. `requested` is the media type of the upload request.
     pub fn read(requested: Option<&str>, text: &[u8]) -> Result<Self, SummaryError> {
         let Text { schema_version, media_type, artifact_type, config, layers, manifests, subject, annotations } =
             serde_json::from_slice(text)?;
@@ -100,7 +86,7 @@ impl ManifestSummary {
             return Err(SummaryError::Schema(version));
         }
         let stated = media_type.filter(|stated| !stated.is_empty());
-        // A parameter like `charset` says nothing about the document.
+        // Ignore parameters such as `charset`.
         let requested = requested.map(|requested| requested.split(';').next().unwrap_or_default().trim());
         let requested = requested.filter(|requested| !requested.is_empty() && *requested != "application/json");
         let media_type = match (stated, requested) {
@@ -139,7 +125,7 @@ impl ManifestSummary {
         })
     }
 
-    /// Everything that a host needs to have this manifest whole, without itself and without the content of other manifests.
+    /// The digests that this manifest references directly, all of which a host needs to have it complete.
     pub fn content(&self) -> impl Iterator<Item = &Digest> {
         self.blobs.keys()
     }
@@ -195,18 +181,20 @@ mod tests {
     }
 
     #[test]
-    fn other_documents_are_refused_with_the_reason() {
+    fn other_documents_are_rejected_with_a_reason() {
         let refused =
             |requested, text: &str| ManifestSummary::read(requested, text.as_bytes()).unwrap_err().to_string();
         assert!(refused(None, "[]").contains("not a valid manifest"));
         assert!(refused(None, r#"{"schemaVersion":1}"#).contains("schema 1"));
         assert!(refused(Some("text/plain"), "{}").contains("`text/plain`"));
-        assert!(refused(Some(OCI_INDEX), &format!(r#"{{"mediaType":"{OCI_MANIFEST}"}}"#)).contains("the request says"));
+        assert!(
+            refused(Some(OCI_INDEX), &format!(r#"{{"mediaType":"{OCI_MANIFEST}"}}"#)).contains("the request specifies")
+        );
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "\\PC{0,200}", kind in proptest::option::of("[a-z/+;. ]{0,40}")) {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,200}", kind in proptest::option::of("[a-z/+;. ]{0,40}")) {
             let _ = ManifestSummary::read(kind.as_deref(), text.as_bytes());
         }
     }

@@ -1,4 +1,4 @@
-//! Documents of registries with damage: every parser answers, and never panics.
+//! Corrupted registry documents: every parser returns instead of panicking.
 #![allow(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 use proptest::prelude::*;
@@ -22,7 +22,7 @@ fn documents() -> [Value; 3] {
     [manifest, index, configuration]
 }
 
-/// Reads a text as everything that it could be.
+/// Runs every parser on the input.
 fn read(text: &[u8]) {
     let digest = Digest::of(text);
     for requested in [None, Some(OCI_MANIFEST), Some(OCI_INDEX)] {
@@ -33,7 +33,7 @@ fn read(text: &[u8]) {
     let _ = image_defaults(text);
 }
 
-/// The value at a position of a document, in the order of its text.
+/// The nth value of a document, in document order.
 fn nth<'a>(value: &'a mut Value, rest: &mut usize) -> Option<&'a mut Value> {
     if *rest == 0 {
         return Some(value);
@@ -62,7 +62,7 @@ fn strange() -> impl Strategy<Value = Value> {
 
 proptest! {
     #[test]
-    fn other_values(document in 0..3usize, at in 0..60usize, value in strange()) {
+    fn replaced_values_do_not_panic(document in 0..3usize, at in 0..60usize, value in strange()) {
         let mut document = documents()[document].clone();
         if let Some(place) = nth(&mut document, &mut { at }) {
             *place = value;
@@ -71,7 +71,7 @@ proptest! {
     }
 
     #[test]
-    fn other_bytes(document in 0..3usize, changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4), cut in any::<prop::sample::Index>()) {
+    fn replaced_bytes_do_not_panic(document in 0..3usize, changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 1..4), cut in any::<prop::sample::Index>()) {
         let mut text = documents()[document].to_string().into_bytes();
         for (at, byte) in changes {
             let at = at.index(text.len());
@@ -84,14 +84,14 @@ proptest! {
 }
 
 #[test]
-fn deep_documents_are_refused_without_a_deep_stack() {
+fn deeply_nested_documents_are_rejected_without_stack_overflow() {
     for (open, close) in [("[", "]"), (r#"{"config":"#, "}")] {
         read(format!("{}{}", open.repeat(200_000), close.repeat(200_000)).as_bytes());
     }
 }
 
 #[test]
-fn whole_documents_are_read() {
+fn intact_documents_are_parsed() {
     let [manifest, index, configuration] = documents().map(|document| document.to_string().into_bytes());
     assert!(ManifestSummary::read(None, &manifest).is_ok() && ManifestSummary::read(None, &index).is_ok());
     assert!(parse_configuration(&Digest::of(b""), &configuration, 1).is_ok());

@@ -1,8 +1,8 @@
-//! The routing functions of axum, for handlers whose type is erased first.
+//! axum's routing functions, with the handler type erased first.
 //!
-//! axum instantiates its services for each handler type, and for each instance the compiler proves again that the handler's
-//! future is `Send`. With one type for all handlers that happens once per handler, which shortens builds and shrinks `stackd`.
-//! Combine methods with `get(a).merge(delete(b))`, because `get(a).delete(b)` does not erase `b`.
+//! axum instantiates its services for each handler type, and for each instance the compiler proves again that the
+//! handler's future is `Send`. With one type for all handlers that happens once per handler, which shortens builds and
+//! shrinks `stackd`. Combine methods with `get(a).merge(delete(b))`, because `get(a).delete(b)` does not erase `b`.
 
 mod typed;
 

@@ -1,4 +1,4 @@
-//! User and groups of a process, from the account files of its container.
+//! Looks up a process's user and groups in its container's account files.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -7,13 +7,13 @@ use std::os::fd::BorrowedFd;
 use crate::identity::{self, Identity};
 use crate::root_path::{self, Links};
 
-/// A passwd or group file that is longer is cut: it comes from an image.
+/// Longer passwd and group files are truncated, since they come from an untrusted image.
 const LONGEST_FILE: u64 = 16 * 1024 * 1024;
 
-/// Who `user` is, with `more` groups beside, by the files in the `root` of its container.
+/// Resolves `user` and the additional groups `more` from the files under the container's `root`.
 ///
 /// # Errors
-/// As [`identity::resolve`].
+/// See [`identity::resolve`].
 pub fn look_up(user: &str, more: &[String], root: BorrowedFd<'_>) -> Result<Identity, String> {
     let file = |path: &str| -> String {
         // A missing, special or unreadable file counts as empty: the lookup then names the missing user.

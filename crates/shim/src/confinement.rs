@@ -1,5 +1,5 @@
-//! The AppArmor profile of a process. The kernel takes it from a file in the process's directory in /proc, which is opened so
-//! that a container cannot replace it.
+//! Applies a process's AppArmor profile. It is written to an attribute file in /proc, which is opened in a way that a
+//! container cannot redirect.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,7 +11,7 @@ use stack_shim::protocol::{Failure, FailureKind};
 
 use crate::failing::{During, failing, failure};
 
-/// The way to tell the kernel.
+/// The open attribute file for applying a profile.
 pub struct Confiner {
     attribute: File,
     command: String,
@@ -21,7 +21,7 @@ fn step(confinement: &Confinement) -> String {
     format!("apply the AppArmor profile {}", confinement.profile)
 }
 
-/// Opens the file, for this process alone.
+/// Opens this process's attribute file.
 pub fn open(confinement: &Confinement, proc: BorrowedFd<'_>) -> Result<Confiner, Failure> {
     let step = || step(confinement);
     let (attribute, word) = match confinement.moment {
@@ -30,7 +30,7 @@ pub fn open(confinement: &Confinement, proc: BorrowedFd<'_>) -> Result<Confiner,
     };
     let own = format!("apparmor/{attribute}");
     let file = match open_attribute(proc, &own) {
-        // Linux before 5.8 has one set of files for all security modules.
+        // Before Linux 5.8, all security modules share one set of files.
         Err(error) if error.kind() == io::ErrorKind::NotFound => open_attribute(proc, attribute),
         result => result,
     }
@@ -38,8 +38,8 @@ pub fn open(confinement: &Confinement, proc: BorrowedFd<'_>) -> Result<Confiner,
     Ok(Confiner { attribute: file, command: format!("{word} {}", confinement.profile) })
 }
 
-/// Opens a file of this process by which a security module is told, in a /proc of [`mounts::own_proc`], reached without a link
-/// and without leaving it: what a container or a volume has at /proc plays no part.
+/// Opens one of this process's LSM attribute files in the procfs from [`mounts::own_proc`], without following symlinks
+/// or crossing mounts. Anything that a container or volume has at /proc is irrelevant.
 pub fn open_attribute(proc: BorrowedFd<'_>, name: &str) -> io::Result<File> {
     let resolve = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS | libc::RESOLVE_NO_XDEV;
     let path = c_string(format!("{}/attr/{name}", nix::unistd::getpid()))?;
@@ -47,13 +47,13 @@ pub fn open_attribute(proc: BorrowedFd<'_>, name: &str) -> io::Result<File> {
 }
 
 impl Confiner {
-    /// Tells the kernel. What this process forks is confined as it is.
+    /// Applies the profile. Child processes inherit it.
     pub fn apply(mut self, confinement: &Confinement) -> Result<(), Failure> {
         let step = || step(confinement);
-        // In one piece, as the kernel wants it.
+        // The kernel requires a single write.
         match self.attribute.write(self.command.as_bytes()) {
             Ok(written) if written == self.command.len() => Ok(()),
-            Ok(_) => Err(failure(FailureKind::Kernel, step(), "the kernel took a part of it")),
+            Ok(_) => Err(failure(FailureKind::Kernel, step(), "short write")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 Err(failure(FailureKind::Setting, step(), "it is not loaded on this host"))
             }

@@ -1,7 +1,7 @@
-//! One connection to the shim's socket: requests and answers, or the streams of an attached client.
+//! One connection to the shim's socket: requests and responses, or the streams of an attached client.
 //!
-//! A slow client costs at most a limited buffer. When that is full, the output stays in its pipe for a moment, and after
-//! [`STALL`] the client is disconnected. The client of a command is not: the command waits for it.
+//! A slow client costs at most a bounded buffer. When that is full, output stays in its pipe, and after [`STALL`] the
+//! client is disconnected. The client of an exec is exempt: the command waits for it.
 
 use std::io::{self, IoSlice, IoSliceMut, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -15,41 +15,39 @@ use stack_shim::log_record::Stream;
 use stack_shim::protocol::{Attach, MOST_DESCRIPTORS, Request, Response, announced_length, encode};
 use stack_shim::stream::{HEADER, LONGEST_PACKET, Packet, header, read_header};
 
-/// More than this is not kept for a connection: the output waits.
+/// High-water mark of a connection's buffer, at which output pauses.
 const FULL: usize = 256 * 1024;
-/// Output goes on when there is no more than this.
+/// Low-water mark, at which output resumes.
 const ROOM: usize = 128 * 1024;
-/// After this time a container goes on without a connection that is full.
+/// How long a full connection may block the container before it is dropped.
 pub const STALL: Duration = Duration::from_secs(2);
-/// How long the rest of the output waits for a connection when the container has ended.
+/// Timeout for flushing the remaining output after the container has exited.
 const FAREWELL: Duration = Duration::from_secs(2);
 
-/// How long output waits for a connection that is full.
+/// How long output waits for a full connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Patience {
-    /// For [`STALL`]: a container does not wait for one of its readers.
+    /// Up to [`STALL`], so that one reader cannot block a container.
     Short,
     /// As long as the connection is open.
     Endless,
 }
 
-/// What came in on a connection.
+/// A message received on a connection.
 pub enum Incoming {
-    /// To be answered.
     Request(Result<Request, String>),
-    /// For standard input.
+    /// Data for stdin.
     Input(Vec<u8>),
-    /// Standard input has ended.
+    /// EOF on stdin.
     EndOfInput,
 }
 
-/// One connection.
 pub struct Connection {
     stream: UnixStream,
     received: Vec<u8>,
-    /// What came beside the bytes.
+    /// File descriptors received with the data.
     descriptors: Vec<OwnedFd>,
-    /// It wants to be told of the end.
+    /// The client is waiting for the process to exit.
     pub waits: bool,
     attached: Option<Attached>,
 }
@@ -58,11 +56,11 @@ struct Attached {
     wanted: Attach,
     patience: Patience,
     outgoing: Outgoing,
-    /// Since when it is full.
+    /// When the buffer became full.
     stalled: Option<Instant>,
 }
 
-/// Bytes that the socket has not taken yet.
+/// Bytes not yet written to the socket.
 #[derive(Default)]
 struct Outgoing {
     bytes: Vec<u8>,
@@ -74,7 +72,7 @@ impl Outgoing {
         self.bytes.len() - self.sent
     }
 
-    /// Writes what the socket takes. False when it is broken.
+    /// Writes as much as the socket accepts. Returns false if the connection is broken.
     fn flush(&mut self, stream: &mut UnixStream) -> bool {
         while self.len() > 0 {
             match stream.write(&self.bytes[self.sent..]) {
@@ -96,18 +94,17 @@ impl Outgoing {
 }
 
 impl Connection {
-    /// A connection that was just accepted.
+    /// Wraps a newly accepted connection.
     pub fn new(stream: UnixStream) -> io::Result<Self> {
         stream.set_nonblocking(true)?;
         Ok(Self { stream, received: Vec::new(), descriptors: Vec::new(), waits: false, attached: None })
     }
 
-    /// Its descriptor.
     pub fn fd(&self) -> BorrowedFd<'_> {
         self.stream.as_fd()
     }
 
-    /// What it is to be waited for. `takes_input` says whether standard input has room.
+    /// The events to poll for. `takes_input` is whether stdin has room.
     pub fn interest(&self, takes_input: bool) -> PollFlags {
         let mut flags = PollFlags::empty();
         let is_source = self.attached.as_ref().is_some_and(|attached| attached.wanted.input);
@@ -116,23 +113,23 @@ impl Connection {
         flags
     }
 
-    /// Whether output waits for it.
+    /// Whether this connection is blocking output.
     pub fn is_full(&self) -> bool {
         self.attached.as_ref().is_some_and(|attached| attached.stalled.is_some())
     }
 
-    /// Until when output waits for it, if that has an end.
+    /// The deadline for a full connection, if it has one.
     pub fn stalled_until(&self) -> Option<Instant> {
         let attached = self.attached.as_ref().filter(|attached| attached.patience == Patience::Short);
         attached.and_then(|attached| attached.stalled).map(|since| since + STALL)
     }
 
-    /// From here on it gets output.
+    /// Starts streaming output to this connection.
     pub fn attach(&mut self, wanted: Attach, patience: Patience) {
         self.attached = Some(Attached { wanted, patience, outgoing: Outgoing::default(), stalled: None });
     }
 
-    /// Gives it output, if it wants that. False when it is broken.
+    /// Queues output if the client subscribed to the stream. Returns false if the connection is broken.
     pub fn give(&mut self, stream: Stream, output: &[u8]) -> bool {
         let Some(attached) = &mut self.attached else { return true };
         let (is_wanted, packet) = match stream {
@@ -150,7 +147,7 @@ impl Connection {
         self.flush()
     }
 
-    /// Writes what it takes. False when it is broken.
+    /// Writes as much as the socket accepts. Returns false if the connection is broken.
     pub fn flush(&mut self) -> bool {
         let Some(attached) = &mut self.attached else { return true };
         let fine = attached.outgoing.flush(&mut self.stream);
@@ -163,11 +160,11 @@ impl Connection {
         fine
     }
 
-    /// The rest of its output, when there will be no more.
+    /// Flushes the remaining output after the process has exited.
     pub fn say_farewell(&mut self) {
         let Some(attached) = &mut self.attached else { return };
         let began = Instant::now();
-        // Whoever does not take it in time goes without.
+        // A client that does not read in time loses the rest.
         let _ = self.stream.set_nonblocking(false);
         let is_patient = attached.patience == Patience::Endless;
         while attached.outgoing.len() > 0 && (is_patient || began.elapsed() < FAREWELL) {
@@ -178,14 +175,14 @@ impl Connection {
         }
     }
 
-    /// Answers. False when it is broken.
+    /// Sends a response. Returns false if the connection is broken.
     pub fn answer(&mut self, response: &Response) -> bool {
         let Ok(frame) = encode(response) else { return false };
-        // Answers are smaller than a socket's buffer; whoever has let it fill up is cut off.
+        // Responses are smaller than the socket buffer. A client that let it fill up is disconnected.
         self.stream.write_all(&frame).is_ok()
     }
 
-    /// Answers, with descriptors beside the frame. False when the connection is broken.
+    /// Sends a response with file descriptors. Returns false if the connection is broken.
     pub fn answer_with(&mut self, response: &Response, descriptors: &[OwnedFd]) -> bool {
         let Ok(frame) = encode(response) else { return false };
         let numbers: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
@@ -193,11 +190,11 @@ impl Connection {
         let beside = if numbers.is_empty() { &[][..] } else { &rights[..] };
         let sent =
             sendmsg::<UnixAddr>(self.stream.as_raw_fd(), &[IoSlice::new(&frame)], beside, MsgFlags::empty(), None);
-        // A frame this short is sent whole or not at all.
+        // A frame this short is never partially sent.
         sent.is_ok_and(|length| length == frame.len())
     }
 
-    /// The descriptors that came since this was last asked.
+    /// Takes the file descriptors received since the last call.
     pub fn take_descriptors(&mut self) -> Vec<OwnedFd> {
         std::mem::take(&mut self.descriptors)
     }
@@ -209,17 +206,17 @@ impl Connection {
         let message = recvmsg::<UnixAddr>(self.stream.as_raw_fd(), &mut parts, Some(&mut beside), flags)?;
         for control in message.cmsgs()? {
             if let ControlMessageOwned::ScmRights(numbers) = control {
-                // SAFETY: the kernel has just made these descriptors for us alone.
+                // SAFETY: the kernel just created these descriptors, and nothing else owns them.
                 self.descriptors.extend(numbers.into_iter().map(|number| unsafe { OwnedFd::from_raw_fd(number) }));
             }
         }
-        // Whoever sends more than any frame comes with loses what it sent before.
+        // If a client sends more descriptors than any frame carries, drop the oldest.
         let excess = self.descriptors.len().saturating_sub(MOST_DESCRIPTORS);
         self.descriptors.drain(..excess);
         Ok(message.bytes)
     }
 
-    /// Reads what there is, up to `limit` bytes. False when the connection is over.
+    /// Reads up to `limit` available bytes. Returns false if the connection is closed.
     pub fn receive(&mut self, limit: usize) -> bool {
         let mut buffer = [0; 4096];
         let mut count = 0;
@@ -238,7 +235,7 @@ impl Connection {
         true
     }
 
-    /// The next thing of what was received; `None` when nothing whole is there, an error when it is no language of ours.
+    /// Parses the next received message. Returns `None` if it is incomplete, and an error if it violates the protocol.
     pub fn next(&mut self) -> io::Result<Option<Incoming>> {
         let unknown = || io::Error::from(io::ErrorKind::InvalidData);
         if self.attached.is_some() {
@@ -254,7 +251,7 @@ impl Connection {
             return Ok(Some(incoming));
         }
         let Some(prefix) = self.received.first_chunk::<4>() else { return Ok(None) };
-        // Requests are small; anything else is not the engine.
+        // The engine's requests are small, so reject anything larger.
         let length = announced_length(*prefix).ok().filter(|&length| length <= 65_536).ok_or_else(unknown)?;
         let Some(body) = self.received.get(4..4 + length) else { return Ok(None) };
         let request = serde_json::from_slice(body).map_err(|error| error.to_string());
@@ -262,7 +259,7 @@ impl Connection {
         Ok(Some(Incoming::Request(request)))
     }
 
-    /// Whether it may send input.
+    /// Whether the client may send input.
     pub fn is_source(&self) -> bool {
         self.attached.as_ref().is_some_and(|attached| attached.wanted.input)
     }
@@ -282,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_nothing_is_full_and_who_takes_it_gets_everything() {
+    fn idle_client_fills_up_and_reading_client_gets_everything() {
         let (mut connection, mut reader) = attached(Patience::Short);
         let chunk = [b'x'; 16 * 1024];
         let mut given = 0usize;
@@ -313,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_waits_for_its_client_as_long_as_there_is_one() {
+    fn exec_waits_for_its_client_while_it_is_connected() {
         let (mut connection, reader) = attached(Patience::Endless);
         while !connection.is_full() {
             assert!(connection.give(Stream::Stdout, &[b'x'; 16 * 1024]));
@@ -325,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn input_comes_in_packets_however_it_is_cut() {
+    fn input_packets_are_reassembled_from_any_split() {
         let (mut connection, mut writer) = attached(Patience::Short);
         let mut bytes = header(Packet::Input, 5).unwrap().to_vec();
         bytes.extend_from_slice(b"hello");

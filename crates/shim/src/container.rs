@@ -1,4 +1,4 @@
-//! The first process of a container, from its new namespaces to its program.
+//! Sets up a container's first process, from its new namespaces to exec.
 
 use std::collections::BTreeSet;
 use std::ffi::CStr;
@@ -18,17 +18,17 @@ use crate::peer::Peers;
 use crate::users::{self, Founder};
 use crate::{hooks, init, mounts, process, syscalls};
 
-/// What the first process tells the shim before its program runs. The socket's closing says that it does.
+/// A message from the first process to the shim before exec. The socket closing signals that exec succeeded.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Told {
-    /// Everything is in place. The terminal's controlling end comes with it, if there is one.
+    /// Setup is complete. Carries the PTY master, if there is one.
     Ready,
-    /// An exec's process was made; it will tell the rest itself.
+    /// An exec's process was created; it sends the remaining messages itself.
     Born {
         /// In the shim's pid namespace.
         pid: i32,
     },
-    /// It is not.
+    /// Setup failed.
     Failed(Failure),
 }
 
@@ -41,7 +41,7 @@ pub struct Streams {
 }
 
 impl Streams {
-    /// Lets the container's root have them.
+    /// Transfers ownership of the streams to the container's root user.
     pub fn give(&self, ids: IdRange) {
         let outputs = self.output.iter().flat_map(|(output, error)| [output, error]);
         for stream in self.input.iter().chain(outputs) {
@@ -50,7 +50,8 @@ impl Streams {
     }
 }
 
-/// The `CLONE_NEW*` flags of the container's own namespaces. The cgroup namespace comes later, in its cgroups.
+/// The `CLONE_NEW*` flags for the container's own namespaces. The cgroup namespace is created later, after joining the
+/// cgroups.
 pub fn clone_flags(namespaces: Namespaces) -> u64 {
     let flag = |wanted: bool, flag: i32| if wanted { u64::from(flag.unsigned_abs()) } else { 0 };
     flag(true, libc::CLONE_NEWNS)
@@ -60,7 +61,7 @@ pub fn clone_flags(namespaces: Namespaces) -> u64 {
         | flag(namespaces.uts, libc::CLONE_NEWUTS)
 }
 
-/// Sends a message, and a descriptor with it.
+/// Sends a message, optionally with a file descriptor.
 pub fn tell(socket: &OwnedFd, told: &Told, descriptor: Option<RawFd>) -> io::Result<()> {
     let bytes = serde_json::to_vec(told)?;
     let descriptors: Vec<RawFd> = descriptor.into_iter().collect();
@@ -70,7 +71,7 @@ pub fn tell(socket: &OwnedFd, told: &Told, descriptor: Option<RawFd>) -> io::Res
     Ok(())
 }
 
-/// Receives a message; `None` when the other side is gone.
+/// Receives a message. Returns `None` if the peer closed the socket.
 pub fn hear(socket: &OwnedFd) -> io::Result<Option<(Told, Option<OwnedFd>)>> {
     let mut bytes = vec![0; 64 * 1024];
     let (length, descriptor) = receive(socket.as_fd(), &mut bytes)?;
@@ -80,7 +81,7 @@ pub fn hear(socket: &OwnedFd) -> io::Result<Option<(Told, Option<OwnedFd>)>> {
     Ok(Some((serde_json::from_slice(&bytes[..length])?, descriptor)))
 }
 
-/// Receives bytes, and the descriptor that comes with them.
+/// Receives bytes and any accompanying file descriptor.
 pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, Option<OwnedFd>)> {
     let mut space = nix::cmsg_space!(RawFd);
     loop {
@@ -93,7 +94,7 @@ pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, O
                 for control in message.cmsgs()? {
                     if let ControlMessageOwned::ScmRights(descriptors) = control {
                         for raw in descriptors {
-                            // SAFETY: the kernel has just given us this descriptor.
+                            // SAFETY: the kernel just created this descriptor, and nothing else owns it.
                             descriptor = Some(unsafe { OwnedFd::from_raw_fd(raw) });
                         }
                     }
@@ -104,9 +105,9 @@ pub fn receive(socket: BorrowedFd<'_>, bytes: &mut [u8]) -> io::Result<(usize, O
     }
 }
 
-/// What the child of the clone does. Never returns to the shim's own work.
+/// The entry point of the cloned child. Never returns.
 pub fn live(launch: &Launch, shim: &OwnedFd, streams: Streams, peers: Peers, founder: Option<Founder>) -> ! {
-    // It is the shim's to end.
+    // The shim kills the founder, not this process.
     let founder = std::mem::ManuallyDrop::new(founder);
     let failure = match set_up(launch, shim, streams, peers, founder.as_ref()) {
         Ok(prepared) if launch.init => init::run(prepared),
@@ -114,23 +115,23 @@ pub fn live(launch: &Launch, shim: &OwnedFd, streams: Streams, peers: Peers, fou
         Err(failure) => failure,
     };
     let code = failure.kind.exit_code();
-    // If the shim is gone there is nobody left to tell.
+    // Ignore the error: the shim may be gone.
     let _ = tell(shim, &Told::Failed(failure), None);
-    // SAFETY: ends this process at once; there are no destructors that matter.
+    // SAFETY: exits immediately; no destructors need to run.
     unsafe { libc::_exit(code) }
 }
 
-/// Joins the version 1 groups, by descriptors of [`open_cgroups`]. To be called by a process of one thread.
+/// Joins the cgroups v1 opened by [`open_cgroups`]. The process must be single-threaded.
 pub fn join_cgroups(groups: &[fs::File]) -> Result<(), Failure> {
     use io::Write as _;
     for mut file in groups {
-        file.write_all(b"0").during(|| "join a control group".to_owned())?;
+        file.write_all(b"0").during(|| "join a cgroup".to_owned())?;
     }
     Ok(())
 }
 
-/// Opens the `tasks` of each directory. A thread that moves itself alone waits for nobody; by `cgroup.procs` the kernel would
-/// wait until no process of the host is within a fork or an exit, which takes milliseconds.
+/// Opens each directory's `tasks` file. A thread can move itself there without blocking. With `cgroup.procs`, the
+/// kernel waits until no process on the host is in fork or exit, which takes milliseconds.
 pub fn open_cgroups(directories: &[std::path::PathBuf]) -> Result<Vec<fs::File>, Failure> {
     directories
         .iter()
@@ -138,7 +139,7 @@ pub fn open_cgroups(directories: &[std::path::PathBuf]) -> Result<Vec<fs::File>,
             fs::OpenOptions::new()
                 .write(true)
                 .open(directory.join("tasks"))
-                .during(|| format!("open the control group {}", directory.display()))
+                .during(|| format!("open the cgroup {}", directory.display()))
         })
         .collect()
 }
@@ -150,8 +151,8 @@ fn set_up(
     peers: Peers,
     founder: Option<&Founder>,
 ) -> Result<process::Prepared, Failure> {
-    syscalls::forbid_dumping().during(|| "forbid dumping".to_owned())?;
-    syscalls::die_with_parent().during(|| "tie the process to its shim".to_owned())?;
+    syscalls::forbid_dumping().during(|| "make the process non-dumpable".to_owned())?;
+    syscalls::die_with_parent().during(|| "set the parent-death signal".to_owned())?;
     join_cgroups(&open_cgroups(&launch.cgroups.joined)?)?;
     peers.join(launch.joined.network, CloneFlags::CLONE_NEWNET, "network")?;
     peers.join(launch.joined.ipc, CloneFlags::CLONE_NEWIPC, "IPC")?;
@@ -159,12 +160,12 @@ fn set_up(
         founder.join()?;
     }
     if launch.namespaces.cgroup {
-        nix::sched::unshare(CloneFlags::CLONE_NEWCGROUP).during(|| "make a cgroup namespace".to_owned())?;
+        nix::sched::unshare(CloneFlags::CLONE_NEWCGROUP).during(|| "create a cgroup namespace".to_owned())?;
     }
     nix::unistd::setsid().during(|| "start a session".to_owned())?;
     let filter = process::read_filter(&launch.process)?;
     if launch.init {
-        // Its command line is the shim's, and names a directory of the host.
+        // The command line is inherited from the shim and reveals a host directory.
         syscalls::set_command_line(c"init").during(|| "name the init process".to_owned())?;
     }
     let mut sources = mounts::take_sources(&launch.mounts, &peers, founder.map(Founder::users))?;
@@ -191,7 +192,7 @@ fn set_up(
     let terminal = if launch.process.terminal { Some(open_terminal(root.as_fd())?) } else { None };
     process::set_limits(&launch.process)?;
     if let Some(hostname) = &launch.hostname {
-        nix::unistd::sethostname(hostname).during(|| format!("set the host name {hostname}"))?;
+        nix::unistd::sethostname(hostname).during(|| format!("set the hostname {hostname}"))?;
     }
     if let Some(domainname) = &launch.domainname {
         set_domain_name(domainname).during(|| format!("set the domain name {domainname}"))?;
@@ -208,7 +209,7 @@ fn set_up(
         labelling::label_keys(label, proc.as_fd())?;
     }
     match syscalls::join_new_session_keyring() {
-        // A kernel without keyrings has none to share.
+        // A kernel without keyrings has nothing to leak.
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {}
         result => result.during(|| "leave the session keyring".to_owned())?,
     }
@@ -219,7 +220,7 @@ fn set_up(
         Some((controlling, peer)) => (Some(controlling), Some(peer)),
         None => (None, None),
     };
-    tell(shim, &Told::Ready, controlling.as_ref().map(AsRawFd::as_raw_fd)).during(|| "tell the shim".to_owned())?;
+    tell(shim, &Told::Ready, controlling.as_ref().map(AsRawFd::as_raw_fd)).during(|| "notify the shim".to_owned())?;
     drop(controlling);
     wait_for_start(shim)?;
     connect(streams, peer)?;
@@ -234,12 +235,12 @@ fn open_terminal(root: BorrowedFd<'_>) -> Result<(OwnedFd, OwnedFd), Failure> {
     Ok((controlling, peer))
 }
 
-/// A terminal of the container's own: the controlling end and the one for its processes.
+/// Allocates a PTY in the container. Returns the master and the slave.
 pub fn allocate_terminal(root: BorrowedFd<'_>) -> Result<(OwnedFd, OwnedFd), Failure> {
     let step = || "allocate a terminal".to_owned();
     let controlling = mounts::open_terminal_multiplexer(root)?;
     let unlock: libc::c_int = 0;
-    // SAFETY: the request reads one int.
+    // SAFETY: the ioctl reads one int.
     if unsafe { libc::ioctl(controlling.as_raw_fd(), libc::TIOCSPTLCK, &raw const unlock) } < 0 {
         return Err(io::Error::last_os_error()).during(step);
     }
@@ -248,20 +249,20 @@ pub fn allocate_terminal(root: BorrowedFd<'_>) -> Result<(OwnedFd, OwnedFd), Fai
 }
 
 fn set_domain_name(name: &str) -> io::Result<()> {
-    // SAFETY: the pointer and the length are of the same string.
+    // SAFETY: the pointer and the length describe the same string.
     let result = unsafe { libc::setdomainname(name.as_ptr().cast(), name.len()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 fn wait_for_start(shim: &OwnedFd) -> Result<(), Failure> {
     let mut byte = [0];
-    match nix::unistd::read(shim.as_fd(), &mut byte).during(|| "wait for the start".to_owned())? {
-        0 => Err(failure(FailureKind::Kernel, "wait for the start", "the shim is gone")),
+    match nix::unistd::read(shim.as_fd(), &mut byte).during(|| "wait for the start signal".to_owned())? {
+        0 => Err(failure(FailureKind::Kernel, "wait for the start signal", "the shim exited")),
         _ => Ok(()),
     }
 }
 
-/// Makes the streams the standard ones of this process.
+/// Installs the streams as this process's stdin, stdout and stderr.
 pub fn connect(streams: Streams, terminal: Option<OwnedFd>) -> Result<(), Failure> {
     const NULL: &CStr = c"/dev/null";
     let step = || "connect the standard streams".to_owned();
@@ -274,7 +275,7 @@ pub fn connect(streams: Streams, terminal: Option<OwnedFd>) -> Result<(), Failur
     match streams.input {
         Some(input) => nix::unistd::dup2_stdin(input.as_fd()).during(step)?,
         None => {
-            // The container's own node, so that no descriptor of the host's comes along.
+            // Use the container's own device node, so that no host file descriptor leaks in.
             let null = nix::fcntl::open(NULL, nix::fcntl::OFlag::O_RDWR, nix::sys::stat::Mode::empty()).during(step)?;
             nix::unistd::dup2_stdin(null.as_fd()).during(step)?;
         }

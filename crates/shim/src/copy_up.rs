@@ -1,5 +1,5 @@
-//! Copies the image's files to an empty volume. Each step is relative to an open directory and follows no link, because the files
-//! are untrusted.
+//! Copies the image's files into an empty volume. The files are untrusted, so every step is relative to an open
+//! directory and follows no symlinks.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString};
@@ -15,23 +15,23 @@ use nix::unistd::{fchownat, linkat, symlinkat};
 
 use crate::root_path::{self, Links};
 
-/// Files with several names that have been copied: (device, inode) to the path below the destination.
+/// Hard-linked files that were already copied: maps (device, inode) to the path under the destination.
 type Copied = HashMap<(u64, u64), CString>;
 
-/// The mode that the directory of a new volume is made with.
+/// The initial mode of a new volume's directory.
 const MADE_MODE: u32 = 0o755;
 
-/// When an empty volume takes owner, mode and extended attributes of an image's directory that is empty, too.
+/// When an empty volume inherits the owner, mode and xattrs of an image directory that is also empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Attributes {
-    /// Always. For the first start of a container, as Docker does when it makes one.
+    /// Always. Used on a container's first start, matching what Docker does on create.
     Taken,
-    /// While the volume is as it was made: owned by this id and with the usual mode. Later starts keep what the container, or
-    /// an administrator, has set since.
+    /// Only while the volume still has its initial owner (this id) and mode. Later starts keep changes made by the
+    /// container or an administrator.
     TakenWhileNew(u32),
 }
 
-/// Makes `to`, a directory, like `from`, unless there is something in it already.
+/// Copies the directory `from` into `to` if `to` is empty.
 pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) -> io::Result<()> {
     let (from, to) = (reopen(from)?, reopen(to)?);
     if !names(&to)?.is_empty() {
@@ -54,16 +54,13 @@ pub fn fill(from: BorrowedFd<'_>, to: BorrowedFd<'_>, attributes: Attributes) ->
         return Ok(());
     }
     match copy_attributes(&wanted, &from, &to) {
-        // Storage that is mounted there may be read-only, or decide itself who owns its files. Nothing is missing in it.
+        // The mounted storage may be read-only or control file ownership itself. No data is missing.
         Err(error) if matches!(error.raw_os_error(), Some(libc::EPERM | libc::EROFS | libc::EINVAL)) => Ok(()),
         result => result,
     }
 }
 
-/// The same from a path of an image. If that is no directory, there is nothing to copy.
-///
-/// # Errors
-/// As for [`fill`].
+/// Like [`fill`], from a path in an image. Does nothing if the path is not a directory.
 pub fn fill_from(root: BorrowedFd<'_>, path: &str, to: BorrowedFd<'_>, attributes: Attributes) -> io::Result<()> {
     match crate::root_path::open(root, path, libc::O_PATH | libc::O_DIRECTORY, crate::root_path::Links::Follow) {
         Err(error) if matches!(error.raw_os_error(), Some(libc::ENOENT | libc::ENOTDIR)) => Ok(()),
@@ -71,7 +68,7 @@ pub fn fill_from(root: BorrowedFd<'_>, path: &str, to: BorrowedFd<'_>, attribute
     }
 }
 
-/// A readable descriptor of the directory that an `O_PATH` descriptor refers to.
+/// Reopens an `O_PATH` directory descriptor for reading.
 fn reopen(directory: BorrowedFd<'_>) -> io::Result<OwnedFd> {
     root_path::open(directory, "/", libc::O_RDONLY | libc::O_DIRECTORY, Links::Refuse)
 }
@@ -146,7 +143,7 @@ fn copy_entry(
         _ => {
             mknodat(to.as_fd(), name, SFlag::from_bits_truncate(status.st_mode), mode, status.st_rdev)?;
             own(to, name, status)?;
-            // mknod(2) is subject to the mask and chown(2) clears setuid; neither matters for these kinds.
+            // mknod(2) applies the umask and chown(2) clears setuid; neither matters for these file types.
             times(to, name, status)
         }
     }
@@ -163,7 +160,7 @@ fn times(directory: &OwnedFd, name: &CStr, status: &FileStat) -> io::Result<()> 
     Ok(utimensat(directory.as_fd(), name, &accessed, &modified, UtimensatFlags::NoFollowSymlink)?)
 }
 
-/// Owner, extended attributes, mode and times: in this order, because the first clears some of the others.
+/// Copies the owner, xattrs, mode and times, in this order because chown clears some of the others.
 fn copy_attributes(status: &FileStat, from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
     nix::unistd::fchown(to.as_fd(), Some(status.st_uid.into()), Some(status.st_gid.into()))?;
     copy_extended(from, to)?;
@@ -183,7 +180,7 @@ fn copy_extended(from: &OwnedFd, to: &OwnedFd) -> io::Result<()> {
     };
     for name in list[..length].split_inclusive(|&byte| byte == 0) {
         let Ok(name) = CStr::from_bytes_with_nul(name) else { continue };
-        // The overlay's own marks mean nothing outside it, and what SELinux takes a file for is a matter of where it is.
+        // Skip overlayfs's internal xattrs, and the SELinux label, which depends on the file's location.
         if name.to_bytes().starts_with(b"trusted.overlay.") || name.to_bytes() == b"security.selinux" {
             continue;
         }
@@ -214,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_copied_once_and_links_are_not_followed() {
+    fn everything_is_copied_once_and_symlinks_are_not_followed() {
         let place = tempfile::tempdir().unwrap();
         let (from, to) = (place.path().join("from"), place.path().join("to"));
         fs::create_dir_all(from.join("deep/er")).unwrap();
@@ -232,7 +229,7 @@ mod tests {
         assert_eq!(file.ino(), fs::metadata(to.join("other")).unwrap().ino());
         assert_eq!(fs::read_link(to.join("link")).unwrap().to_str(), Some("/etc/passwd"));
         assert!(to.join("deep/er").is_dir());
-        // A volume with something in it stays as it is.
+        // A non-empty volume is left unchanged.
         fs::write(from.join("late"), "").unwrap();
         fill(open(&from).as_fd(), open(&to).as_fd(), Attributes::Taken).unwrap();
         assert!(!to.join("late").exists());

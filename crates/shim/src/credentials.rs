@@ -1,4 +1,4 @@
-//! Privileges and file owners of the current thread.
+//! Capabilities and file system ids of the calling thread.
 
 use std::io;
 
@@ -21,9 +21,6 @@ fn checked(result: libc::c_long) -> io::Result<()> {
 }
 
 /// The calling thread's permitted capabilities.
-///
-/// # Errors
-/// When the kernel refuses.
 pub fn permitted_capabilities() -> io::Result<u64> {
     let mut header = CapabilityHeader { version: 0x2008_0522, pid: 0 };
     let mut data = [CapabilityData { effective: 0, permitted: 0, inheritable: 0 }; 2];
@@ -33,9 +30,6 @@ pub fn permitted_capabilities() -> io::Result<u64> {
 }
 
 /// Sets the calling thread's capabilities.
-///
-/// # Errors
-/// When the kernel refuses.
 pub fn set_capabilities(effective: u64, permitted: u64, inheritable: u64) -> io::Result<()> {
     let half = |set: u64, high: bool| u32::try_from(if high { set >> 32 } else { set & 0xffff_ffff }).unwrap_or(0);
     let mut header = CapabilityHeader { version: 0x2008_0522, pid: 0 };
@@ -48,17 +42,15 @@ pub fn set_capabilities(effective: u64, permitted: u64, inheritable: u64) -> io:
     checked(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, data.as_ptr()) })
 }
 
-/// Files that this thread makes belong to these ids. What it may do stays as it is, which the kernel would take otherwise.
-///
-/// # Errors
-/// When the kernel refuses.
+/// Sets the owner of the files that this thread creates. Preserves its capabilities, which the kernel would otherwise
+/// drop.
 pub fn make_files_as(uid: u32, gid: u32) -> io::Result<()> {
     let permitted = permitted_capabilities()?;
-    // SAFETY: no pointers. Both calls return the id before, not whether it was changed.
+    // SAFETY: no pointers. Both calls return the previous id, not a status.
     unsafe {
         libc::syscall(libc::SYS_setfsgid, gid);
         libc::syscall(libc::SYS_setfsuid, uid);
-        // An id that cannot be changes nothing, and returns what is in force.
+        // An invalid id changes nothing and returns the current one.
         let (now_uid, now_gid) = (libc::syscall(libc::SYS_setfsuid, -1), libc::syscall(libc::SYS_setfsgid, -1));
         if (now_uid, now_gid) != (libc::c_long::from(uid), libc::c_long::from(gid)) {
             return Err(io::Error::from_raw_os_error(libc::EINVAL));

@@ -12,7 +12,7 @@ use stack_shim::mount_calls::{c_string, clone_tree, move_mount};
 use stack_shim::root_path::{self, Links, Make};
 use stack_shim::user_namespace::in_user_namespace;
 
-/// Makes a node below `root`. To be called before the host's root is left.
+/// Creates a device node under `root`. Call it before pivoting away from the host's root.
 pub fn make(root: BorrowedFd<'_>, launch: &Launch, device: &DeviceNode) -> io::Result<()> {
     let (kind, class) = match device.kind {
         DeviceKind::Character => (SFlag::S_IFCHR, "char"),
@@ -28,7 +28,7 @@ pub fn make(root: BorrowedFd<'_>, launch: &Launch, device: &DeviceNode) -> io::R
     let (directory, name) = device.path.rsplit_once('/').unwrap_or(("/", &device.path));
     let directory = root_path::open_or_make(root, directory, Make::Directory, Links::Refuse)?;
     match mknodat(directory.as_fd(), name, kind, Mode::from_bits_truncate(device.mode), number) {
-        // Outside /dev, the node of the last start is still there.
+        // Outside /dev, the node from the previous start still exists.
         Err(Errno::EEXIST)
             if is_node(&root_path::open(root, &device.path, libc::O_PATH, Links::Refuse)?, kind, number) =>
         {
@@ -37,7 +37,7 @@ pub fn make(root: BorrowedFd<'_>, launch: &Launch, device: &DeviceNode) -> io::R
         result => result?,
     }
     if (device.uid, device.gid) != (0, 0) {
-        // An owner that the container's user namespace does not have is its root.
+        // An owner that is not mapped in the container's user namespace becomes its root.
         let owner =
             |id: u32| launch.users.as_ref().map_or(id, |users| users.ids.on_host(id).unwrap_or(users.ids.first));
         let (uid, gid) = (Some(owner(device.uid).into()), Some(owner(device.gid).into()));
@@ -50,7 +50,7 @@ fn is_node(file: &OwnedFd, kind: SFlag, number: libc::dev_t) -> bool {
     fstat(file).is_ok_and(|found| found.st_mode & libc::S_IFMT == kind.bits() && found.st_rdev == number)
 }
 
-/// A bind mount of the host's node: the one with the same path, or with the kernel's name for these numbers.
+/// A bind mount of the host's device node, found by the same path or by the kernel's name for the device number.
 fn host_node(device: &DeviceNode, class: &str, kind: SFlag, number: libc::dev_t) -> io::Result<OwnedFd> {
     let take =
         |path: &str| clone_tree(None, &c_string(path).ok()?, false).ok().filter(|node| is_node(node, kind, number));
@@ -60,7 +60,8 @@ fn host_node(device: &DeviceNode, class: &str, kind: SFlag, number: libc::dev_t)
     };
     take(&device.path).or_else(by_numbers).ok_or_else(|| {
         io::Error::other(
-            "the daemon is in a user namespace, where it cannot make nodes: use the device's path on the host",
+            "the daemon runs in a user namespace, where it cannot create device nodes: use the device's path on \
+             the host",
         )
     })
 }

@@ -1,10 +1,10 @@
 //! `stack-shim exec`: runs another process in a running container.
 //!
-//! Without a directory it serves one conversation on standard input and then kills the process; health probes use this. With a
-//! directory it supervises a process that survives the engine, like the shim of a container.
+//! Without a directory, it serves one session on stdin and then kills the process; health probes use this. With a
+//! directory, it supervises a process that outlives the engine, like a container's shim.
 //!
-//! The helper stays on the host. Its child enters the container and creates the process as a child of the helper, with only the
-//! streams as open files.
+//! The helper stays on the host. Its child enters the container and creates the process as a child of the helper, with
+//! only the standard streams open.
 
 use std::fs::{self, File};
 use std::io;
@@ -34,7 +34,7 @@ use crate::{mounts, oci_runtime, peer, process, syscalls, users};
 /// Supervises the process that the document in `directory` describes. `listener` is the socket that the engine connects to.
 pub fn supervise(directory: &Path, listener: OwnedFd) -> io::Result<()> {
     let launch: ExecLaunch = serde_json::from_slice(&fs::read(directory.join(EXEC_FILE))?)?;
-    // It fails only for a leader.
+    // Only fails for a process group leader.
     let _ = nix::unistd::setsid();
     syscalls::set_name(c"stack-exec");
     syscalls::forbid_dumping()?;
@@ -46,13 +46,13 @@ pub fn supervise(directory: &Path, listener: OwnedFd) -> io::Result<()> {
     let mut supervisor = Supervisor::new(Further(launch.request), recorded, listener, LogWriter::new(None), None);
     let ended = supervisor.serve(&blocked)?;
     match supervisor.finish(ended) {
-        // The container has ended and its directory is gone: whoever waited was told.
+        // The container exited and its directory is gone. Waiting clients were already notified.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         result => result,
     }
 }
 
-/// A further process of a container, made when its start is asked for.
+/// An exec process, created when its start is requested.
 struct Further(ExecRequest);
 
 impl Program for Further {
@@ -109,27 +109,27 @@ fn wait(pid: Pid, signals: &SignalFd, engine: &UnixStream) -> io::Result<i32> {
         }
         if waited.get(1).is_some_and(|fd| fd.any().unwrap_or(true)) {
             abandoned = true;
-            // It may have ended by itself.
+            // It may have exited already.
             let _ = kill(pid, Signal::SIGKILL);
         }
         while let Ok(Some(_)) = signals.read_signal() {}
     }
 }
 
-/// What is being done, for messages.
+/// The step name for error messages.
 fn entering() -> String {
     "enter the container".to_owned()
 }
 
-/// A process in the container, and the controlling end of its terminal if it has one.
+/// A process in the container, and its PTY master if it has one.
 struct Spawned {
     pid: Pid,
     terminal: Option<OwnedFd>,
 }
 
-/// Has the runtime that made the container make the process.
+/// Spawns the process through the container's OCI runtime.
 fn spawn_by(request: &ExecRequest, by: &OciExec, streams: Streams) -> Result<Spawned, Failure> {
-    // Held while it is looked at: its pid cannot come to mean another process.
+    // Hold a pidfd while inspecting the container, to guard against pid reuse.
     let _container = peer::open(Peer { pid: request.pid, started: request.pid_started }, entering)?;
     let root = File::open(format!("/proc/{}/root", request.pid)).during(entering)?;
     let made = oci_runtime::exec(&by.runtime, &by.process, &request.process, root.as_fd(), streams)?;
@@ -144,7 +144,7 @@ fn spawn(request: &ExecRequest, streams: Streams) -> Result<Spawned, Failure> {
     let Some(enterer) = syscalls::clone3(0, None).during(entering)? else { live(request, &theirs, streams) };
     drop((theirs, streams));
     let (mut pid, mut terminal, mut refusal) = (None, None, None);
-    // Until its program runs, or it is gone: then nobody holds the other end any more.
+    // Read until the process execs or exits, either of which closes the other end.
     loop {
         match container::hear(&ours) {
             Ok(None) => break,
@@ -157,11 +157,11 @@ fn spawn(request: &ExecRequest, streams: Streams) -> Result<Spawned, Failure> {
             }
         }
     }
-    // It ends by itself; we are its parent and take the status.
+    // It exits on its own; reap it.
     let _ = waitpid(Pid::from_raw(enterer), None);
     match (pid, refusal) {
         (Some(pid), None) => Ok(Spawned { pid, terminal }),
-        (None, None) => Err(failure(FailureKind::Kernel, entering(), "the process that enters it was killed")),
+        (None, None) => Err(failure(FailureKind::Kernel, entering(), "the process entering it was killed")),
         (pid, Some(refusal)) => {
             if let Some(pid) = pid {
                 let _ = kill(pid, Signal::SIGKILL);
@@ -172,21 +172,21 @@ fn spawn(request: &ExecRequest, streams: Streams) -> Result<Spawned, Failure> {
     }
 }
 
-/// Ends this process at once; there are no destructors that matter.
+/// Exits immediately, without running destructors.
 fn leave(code: i32) -> ! {
-    // SAFETY: nothing of this process is used any more.
+    // SAFETY: no state of this process is used afterwards.
     unsafe { libc::_exit(code) }
 }
 
-/// Tells why it cannot go on, and ends.
+/// Reports the failure and exits.
 fn give_up(told: &OwnedFd, failure: Failure) -> ! {
     let code = failure.kind.exit_code();
-    // If the helper is gone there is nobody left to tell.
+    // Ignore the error: the helper may be gone.
     let _ = container::tell(told, &Told::Failed(failure), None);
     leave(code)
 }
 
-/// What the child does that enters the container. Never returns to the helper's own work.
+/// The entry point of the child that enters the container. Never returns.
 fn live(request: &ExecRequest, told: &OwnedFd, streams: Streams) -> ! {
     let mut kept: Vec<_> = [Some(told), streams.input.as_ref()].into_iter().flatten().map(AsRawFd::as_raw_fd).collect();
     kept.extend(streams.output.iter().flat_map(|(output, error)| [output.as_raw_fd(), error.as_raw_fd()]));
@@ -196,7 +196,7 @@ fn live(request: &ExecRequest, told: &OwnedFd, streams: Streams) -> ! {
     match enter(request) {
         Err(failure) => give_up(told, failure),
         Ok(Entered::Enterer { pid }) => {
-            // If the helper is gone, the process ends with it.
+            // If the helper is gone, the process dies with it.
             let _ = container::tell(told, &Told::Born { pid }, None);
             leave(0)
         }
@@ -247,7 +247,7 @@ fn set_up(
     told: &OwnedFd,
     streams: Streams,
 ) -> Result<process::Prepared, Failure> {
-    syscalls::forbid_dumping().during(|| "forbid dumping".to_owned())?;
+    syscalls::forbid_dumping().during(|| "make the process non-dumpable".to_owned())?;
     container::join_cgroups(groups)?;
     if request.namespaces.cgroup {
         setns(container.as_fd(), CloneFlags::CLONE_NEWCGROUP).during(|| "enter the cgroup namespace".to_owned())?;
@@ -257,7 +257,7 @@ fn set_up(
     if let Some(ids) = request.users {
         streams.give(ids);
         if streams.output.is_none() {
-            // Those of whoever asked, unless it has a terminal.
+            // Without a terminal, these are the caller's pipes.
             users::give_pipe(io::stdout().as_fd(), ids);
             users::give_pipe(io::stderr().as_fd(), ids);
         }
@@ -276,12 +276,12 @@ fn set_up(
     if request.process.terminal {
         let root = File::open("/").during(|| "open the container's root".to_owned())?;
         let (controlling, peer) = container::allocate_terminal(root.as_fd())?;
-        // Before the program runs: it may ask at once.
+        // Set it before exec, since the program may query it immediately.
         if let Some(size) = request.terminal_size {
             syscalls::set_terminal_size(controlling.as_fd(), size.rows, size.columns)
-                .during(|| "set the size of the terminal".to_owned())?;
+                .during(|| "set the terminal size".to_owned())?;
         }
-        container::tell(told, &Told::Ready, Some(controlling.as_raw_fd())).during(|| "tell the helper".to_owned())?;
+        container::tell(told, &Told::Ready, Some(controlling.as_raw_fd())).during(|| "notify the helper".to_owned())?;
         terminal = Some(peer);
     }
     container::connect(streams, terminal)?;

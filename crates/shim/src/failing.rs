@@ -1,12 +1,12 @@
-//! Pure. Converts an error of a system call to a [`Failure`] with the failed operation.
+//! Pure. Converts a system call error to a [`Failure`] that names the failed operation.
 
 use std::io;
 
 use stack_shim::protocol::{Failure, FailureKind};
 
-/// Says what was being done when an error happened.
+/// Adds the failed operation to an error.
 pub trait During<T> {
-    /// `step` names the thing: `mount a proc at /proc`.
+    /// `step` describes the operation: `mount a proc at /proc`.
     fn during(self, step: impl FnOnce() -> String) -> Result<T, Failure>;
 }
 
@@ -16,12 +16,12 @@ impl<T, E: Into<io::Error>> During<T> for Result<T, E> {
     }
 }
 
-/// An error of a system call, and what was being done.
+/// A failure from a system call error and the failed operation.
 pub fn failing(error: &io::Error, step: String) -> Failure {
     Failure { step, reason: error.to_string(), kind: kind(error) }
 }
 
-/// A failure whose kind is known where it happens.
+/// A failure with an explicit kind.
 pub fn failure(kind: FailureKind, step: impl Into<String>, reason: impl Into<String>) -> Failure {
     Failure { step: step.into(), reason: reason.into(), kind }
 }

@@ -1,5 +1,5 @@
-//! Hooks of device descriptions (`createContainer` of the OCI runtime specification): programs of the host that run during the
-//! creation of a container, after all mounts, in its namespaces, with the root of the host.
+//! Device hooks (`createContainer` in the OCI runtime specification): host programs that run while a container is
+//! created, after all mounts, in its namespaces but with the host's root.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -18,37 +18,38 @@ use stack_shim::protocol::{Failure, FailureKind};
 use crate::failing::{During, failure};
 use crate::syscalls;
 
-/// How long a hook may take that does not say it: the start waits for it.
+/// The default hook timeout. Hooks block the container's start.
 const USUAL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The longest excerpt of a hook's error output, in bytes.
+/// Maximum bytes of a hook's stderr to report.
 const TOLD: usize = 1000;
 
-/// Runs the hooks, one after the other. The first that fails ends it.
+/// Runs the hooks in order, stopping at the first failure.
 pub fn run(launch: &Launch) -> Result<(), Failure> {
     if launch.hooks.is_empty() {
         return Ok(());
     }
-    // What this process has open is none of theirs.
-    syscalls::close_on_exec_from(3).during(|| "close descriptors".to_owned())?;
+    // Hooks must not inherit this process's file descriptors.
+    syscalls::close_on_exec_from(3).during(|| "close file descriptors".to_owned())?;
     let state = state(launch);
     for hook in &launch.hooks {
-        let step = || format!("run the hook {} of a device", hook.path);
+        let step = || format!("run the device hook {}", hook.path);
         let (status, complaint) = run_one(hook, &state).during(step)?;
         let complaint = complaint.trim();
         let reason = match status {
             Some(status) if status.success() => continue,
-            Some(status) if complaint.is_empty() => format!("it ended with {status}"),
-            Some(status) => format!("it ended with {status}: {complaint}"),
-            None => format!("it did not end within {} s, and was killed", timeout(hook).as_secs()),
+            Some(status) if complaint.is_empty() => format!("it exited with {status}"),
+            Some(status) => format!("it exited with {status}: {complaint}"),
+            None => format!("it timed out after {} s and was killed", timeout(hook).as_secs()),
         };
         return Err(failure(FailureKind::Setting, step(), reason));
     }
     Ok(())
 }
 
-/// What a hook reads: the container's state. The bundle is the directory with `config.json`, which says where its root is.
+/// The container state that a hook reads on stdin. The bundle is the directory with `config.json`, which gives the root
+/// path.
 fn state(launch: &Launch) -> String {
-    // The host's /proc is still there, and knows this process as the host does.
+    // The host's /proc is still mounted, so this is the pid in the host's namespace.
     let pid = fs::read_link("/proc/self").ok().and_then(|own| own.to_str()?.parse().ok());
     json!({
         "ociVersion": stack_shim::launch::RUNTIME_VERSION,
@@ -76,27 +77,27 @@ fn run_one(hook: &Hook, state: &str) -> io::Result<(Option<ExitStatus>, String)>
         .stdin(Stdio::piped())
         .stdout(Stdio::null())
         .stderr(Stdio::piped());
-    // SAFETY: between fork and exec only the signal mask is changed, by a system call. Signals are blocked here for the shim's
-    // sake.
+    // SAFETY: the closure only makes one system call between fork and exec, to unblock the signals that the shim
+    // blocks.
     unsafe {
         command.pre_exec(|| SigSet::empty().thread_set_mask().map_err(Into::into));
     }
     let mut child = command.spawn()?;
     if let Some(mut input) = child.stdin.take() {
-        // One that does not care closes it.
+        // A hook may close stdin without reading it.
         let _ = input.write_all(state.as_bytes());
     }
     let errors = child.stderr.take().map(|stream| File::from(OwnedFd::from(stream)));
     let ended = wait(&mut child, errors, Instant::now() + timeout(hook));
     if !matches!(ended, Ok((Some(_), _))) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = child.kill();
         child.wait()?;
     }
     ended
 }
 
-/// Waits for the end of a hook, and not of what it leaves behind; meanwhile it can say as much as it likes.
+/// Waits for the hook itself to exit, not for its children, and drains its stderr meanwhile.
 fn wait(child: &mut Child, errors: Option<File>, until: Instant) -> io::Result<(Option<ExitStatus>, String)> {
     let process = syscalls::open_process(child.id())?;
     let (mut errors, mut said) = (errors, Vec::new());
@@ -119,7 +120,7 @@ fn wait(child: &mut Child, errors: Option<File>, until: Instant) -> io::Result<(
                 Ok(0) => errors = None,
                 Ok(length) => {
                     said.extend(bytes.iter().take(length));
-                    // What comes last says why.
+                    // Keep the tail, which usually has the cause.
                     let surplus = said.len().saturating_sub(TOLD);
                     said.drain(..surplus);
                     continue;

@@ -1,11 +1,9 @@
 //! Pure. Resolves users and groups by name or number, from the container's `/etc/passwd` and `/etc/group` (passwd(5), group(5)).
 
-/// Who a process is.
+/// A process's user and groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Identity {
-    /// User.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
     /// Supplementary groups.
     pub groups: Vec<u32>,
@@ -13,7 +11,7 @@ pub struct Identity {
     pub home: String,
 }
 
-/// The highest user and group. Above it is what the kernel takes for "leave it as it is".
+/// The highest valid uid and gid. Higher values include -1, which the kernel treats as "no change".
 const HIGHEST: u32 = 2_147_483_647;
 
 struct User<'a> {
@@ -55,10 +53,10 @@ fn group_number(text: &str, group: &str) -> Result<u32, String> {
     }
 }
 
-/// Who `text` (`user`, `user:group`, numbers or names, or empty) is, with `more` groups beside.
+/// Resolves `text` (`user` or `user:group`, by name or number, or empty) and the additional groups `more`.
 ///
 /// # Errors
-/// A sentence that names the user or group that the image does not have.
+/// Returns a message naming the user or group that the image lacks.
 pub fn resolve(text: &str, more: &[String], passwd: &str, group: &str) -> Result<Identity, String> {
     let (user_text, group_text) = match text.split_once(':') {
         Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
@@ -79,7 +77,7 @@ pub fn resolve(text: &str, more: &[String], passwd: &str, group: &str) -> Result
         None => known.as_ref().map_or(0, |user| user.gid),
     };
     let mut all: Vec<u32> = Vec::new();
-    // A group that is named replaces those that the user is a member of, as Docker has it.
+    // As in Docker, an explicit group replaces the user's group memberships.
     if let (Some(user), None) = (&known, group_text) {
         all.extend(groups(group).filter(|group| group.members.contains(&user.name)).map(|group| group.gid));
     }
@@ -120,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn who_is_not_there_is_named() {
+    fn unknown_user_or_group_is_named() {
         assert_eq!(
             resolve("nobody", &[], PASSWD, GROUP).unwrap_err(),
             "unable to find user nobody: no matching entries in passwd file"

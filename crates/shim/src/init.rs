@@ -12,41 +12,42 @@ use crate::failing::failure;
 use crate::process::{self, Prepared};
 use crate::syscalls;
 
-/// Forks: the child runs the program and returns only if it cannot; this process never returns.
+/// Forks. The child execs the program and returns only on failure; the parent never returns.
 pub fn run(mut prepared: Prepared) -> Failure {
-    // It executes nothing by which it could get its label, and what it forks inherits it.
+    // Init never execs, so it must switch its label now. Its children inherit it.
     if let Err(failure) = process::take_label(&mut prepared) {
         return failure;
     }
-    // Blocked before there is a child: process 1 would lose the signal of one that ends at once, and a SIGTERM that comes
-    // early. Blocking cannot fail with a valid set.
+    // Block signals before forking, or pid 1 would miss the SIGCHLD of a child that exits immediately, and an early
+    // SIGTERM. This cannot fail with a valid set.
     let _ = SigSet::all().thread_block();
     match syscalls::fork() {
         Ok(None) => {
-            // SAFETY: a new process group for the terminal's sake; failing is no harm.
+            // SAFETY: no pointers. Creates a process group for the terminal; failure is harmless.
             let _ = unsafe { libc::setpgid(0, 0) };
-            // SAFETY: gives the terminal, if there is one, to that group; SIGTTOU is among what is blocked.
+            // SAFETY: no pointers. Makes that group the terminal's foreground group, if there is a terminal; SIGTTOU is
+            // blocked.
             let _ = unsafe { libc::tcsetpgrp(0, libc::getpid()) };
             let _ = SigSet::empty().thread_set_mask();
             process::execute(&prepared)
         }
         Ok(Some(child)) => supervise(Pid::from_raw(child)),
-        Err(error) => failure(FailureKind::HostExhausted, "start the command below init", error.to_string()),
+        Err(error) => failure(FailureKind::HostExhausted, "start the command under init", error.to_string()),
     }
 }
 
 fn supervise(child: Pid) -> ! {
     syscalls::set_name(c"init");
     let all = SigSet::all();
-    // Closing cannot fail with a valid range. The shim's socket goes with it: its closing is how the shim learns that the
-    // program runs.
+    // Cannot fail with a valid range. This also closes the shim's socket, which tells the shim that the program is
+    // running.
     let _ = syscalls::close_from(3);
     loop {
         let Ok(signal) = all.wait() else { continue };
         if signal == Signal::SIGCHLD {
             reap(child);
         } else {
-            // It may have ended just now; then SIGCHLD comes next.
+            // If it just exited, SIGCHLD arrives next.
             let _ = kill(child, signal);
         }
     }
@@ -66,8 +67,8 @@ fn reap(child: Pid) {
 }
 
 fn exit(code: i32) -> ! {
-    // Nothing of ours is buffered.
+    // This process has no buffered output.
     let _ = io::Write::flush(&mut io::stdout());
-    // SAFETY: ends this process, and with it the container's pid namespace.
+    // SAFETY: exits this process, which ends the container's pid namespace.
     unsafe { libc::_exit(code) }
 }

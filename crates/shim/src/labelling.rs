@@ -1,4 +1,4 @@
-//! SELinux labels of a process and its keys, set through its directory in /proc, like AppArmor profiles.
+//! SELinux labels of a process and its keys, set through /proc like AppArmor profiles.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -9,16 +9,16 @@ use stack_shim::protocol::{Failure, FailureKind};
 use crate::confinement::open_attribute;
 use crate::failing::{During, failing, failure};
 
-/// From when on a process has its label.
+/// When a process gets its label.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LabelMoment {
-    /// With its program.
+    /// On exec.
     Program,
-    /// At once, as it executes nothing.
+    /// Immediately, for a process that does not exec.
     Now,
 }
 
-/// The way to tell the kernel.
+/// The open attribute file for setting a label.
 pub struct Labeller {
     attribute: File,
     label: String,
@@ -26,10 +26,10 @@ pub struct Labeller {
 }
 
 fn step(label: &str) -> String {
-    format!("run as {label} of SELinux")
+    format!("run with the SELinux label {label}")
 }
 
-/// Opens the file, for this process alone.
+/// Opens this process's attribute file.
 pub fn open(label: &str, moment: LabelMoment, proc: BorrowedFd<'_>) -> Result<Labeller, Failure> {
     let name = match moment {
         LabelMoment::Program => "exec",
@@ -40,7 +40,7 @@ pub fn open(label: &str, moment: LabelMoment, proc: BorrowedFd<'_>) -> Result<La
 }
 
 impl Labeller {
-    /// Says which label the program shall have, while that can still be said.
+    /// Sets the label for the next exec, while that is still permitted.
     pub fn announce(&mut self) -> Result<(), Failure> {
         match self.moment {
             LabelMoment::Program => self.tell(),
@@ -48,7 +48,7 @@ impl Labeller {
         }
     }
 
-    /// Takes the label on, if that is not the program's matter.
+    /// Switches to the label now, unless it applies on exec.
     pub fn take(&mut self) -> Result<(), Failure> {
         match self.moment {
             LabelMoment::Program => Ok(()),
@@ -61,29 +61,29 @@ impl Labeller {
     }
 }
 
-/// The keys that this process makes from here on have the label, its session's keyring among them.
+/// Sets the label of keys that this process creates, including its session keyring.
 pub fn label_keys(label: &str, proc: BorrowedFd<'_>) -> Result<(), Failure> {
-    let step = || format!("label keys as {label} for SELinux");
+    let step = || format!("set the SELinux key label {label}");
     let mut attribute = open_attribute(proc, "keycreate").during(step)?;
     write(&mut attribute, label).map_err(|error| refused(&error, step()))
 }
 
-/// In one piece, as the kernel wants it.
+/// The kernel requires a single write.
 fn write(attribute: &mut File, label: &str) -> io::Result<()> {
     match attribute.write(label.as_bytes())? {
         written if written == label.len() => Ok(()),
-        _ => Err(io::Error::other("the kernel took a part of it")),
+        _ => Err(io::Error::other("short write")),
     }
 }
 
 fn refused(error: &io::Error, step: String) -> Failure {
     match error.raw_os_error() {
-        Some(libc::EINVAL) => failure(FailureKind::Setting, step, "the policy of this host has no such label"),
+        Some(libc::EINVAL) => failure(FailureKind::Setting, step, "this host's policy has no such label"),
         Some(libc::EACCES | libc::EPERM) => failure(
             FailureKind::Setting,
             step,
-            "the policy of this host does not let the daemon do that: see the denial in its audit log, and give stackd \
-             the type of a container runtime",
+            "this host's policy denies it to the daemon: see the denial in the audit log, and give stackd a \
+             container runtime type",
         ),
         _ => failing(error, step),
     }

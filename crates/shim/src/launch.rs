@@ -1,6 +1,6 @@
-//! Pure. The launch document: all decisions of the engine for a shim. The shim decides nothing.
+//! Pure. The launch document, which holds all of the engine's decisions for a shim. The shim makes none itself.
 //!
-//! It is in the run directory of the container, readable only by root because of the environment.
+//! It is stored in the container's run directory, readable only by root because it contains the environment.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -9,149 +9,138 @@ use serde::{Deserialize, Serialize};
 
 /// The name of the launch document in the run directory.
 pub const LAUNCH_FILE: &str = "launch.json";
-/// The name of the file in the run directory that tells hooks, in the form of the OCI runtime specification, where the
-/// container's root is.
+/// The file in the run directory that gives hooks the container's root path, in OCI runtime specification format.
 pub const BUNDLE_FILE: &str = "config.json";
-/// The version of that specification.
+/// The OCI runtime specification version.
 pub const RUNTIME_VERSION: &str = "1.2.0";
 /// The name of the shim's socket in the run directory.
 pub const SOCKET_FILE: &str = "shim.sock";
-/// The name of the file in the run directory that gets what the shim itself has to complain about.
+/// The file in the run directory that receives the shim's stderr.
 pub const COMPLAINTS_FILE: &str = "shim.err";
 
 /// One start of one container. Written by the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Launch {
-    /// The container's identifier, for the shim's own messages.
+    /// The container id, for the shim's messages.
     pub id: String,
-    /// Which start of the container this is; the exit record repeats it.
+    /// The container's start count, which is copied to the exit record.
     pub attempt: u64,
-    /// Namespaces that the container has of its own.
+    /// The namespaces to create.
     pub namespaces: Namespaces,
-    /// Namespaces of other containers that it joins.
+    /// The namespaces of other containers to join.
     #[serde(default)]
     pub joined: Joined,
-    /// Its user namespace; `None`: the host's.
+    /// `None`: the host's user namespace.
     #[serde(default)]
     pub users: Option<Users>,
-    /// Where its processes are accounted.
     pub cgroups: Cgroups,
-    /// Its root file system.
     pub root: Root,
-    /// Further file systems, in the order in which they are mounted.
+    /// Additional file systems, in mount order.
     pub mounts: Vec<Mount>,
-    /// Nodes in `/dev`.
+    /// Device nodes in `/dev`.
     pub devices: Vec<DeviceNode>,
-    /// Programs of the host to run when all file systems are mounted.
+    /// Host programs to run once all file systems are mounted.
     #[serde(default)]
     pub hooks: Vec<Hook>,
-    /// Symbolic links to make in `/dev`: path in the container, target.
+    /// Symlinks to create in `/dev`, as (path in the container, target).
     pub symlinks: Vec<(String, String)>,
-    /// Empty files to make where the image has nothing: programs look for them.
+    /// Empty marker files that programs check for, created if the image lacks them.
     #[serde(default)]
     pub marks: Vec<String>,
-    /// Symbolic links to make where the image has nothing: path in the container, target.
+    /// Symlinks to create if the image lacks them, as (path in the container, target).
     #[serde(default)]
     pub links: Vec<(String, String)>,
-    /// Paths that must not be seen.
+    /// Paths to hide.
     pub masked_paths: Vec<String>,
-    /// Paths that must not be written.
+    /// Paths to make read-only.
     pub read_only_paths: Vec<String>,
-    /// Of the UTS namespace.
     pub hostname: Option<String>,
-    /// Of the UTS namespace.
     pub domainname: Option<String>,
-    /// Namespaced kernel parameters, with dots.
+    /// Namespaced sysctls, in dotted notation.
     pub sysctls: BTreeMap<String, String>,
     /// The first process.
     pub process: Process,
-    /// A small init process runs as process 1 and starts `process`.
+    /// Run a minimal init as pid 1, which starts `process`.
     pub init: bool,
-    /// Standard input is a pipe that the shim holds open, not `/dev/null`.
+    /// Stdin is a pipe that the shim holds open, instead of `/dev/null`.
     pub stdin_open: bool,
-    /// Of the terminal at the start, if there is one.
+    /// The initial size, if there is a terminal.
     #[serde(default)]
     pub terminal_size: Option<crate::protocol::TerminalSize>,
-    /// Where output goes; `None` discards it.
+    /// `None` discards the output.
     pub log: Option<LogFiles>,
     /// Where the exit record is written. Absolute.
     pub exit_file: PathBuf,
-    /// Another program makes the container, from the bundle in its directory.
+    /// An external runtime that creates the container from the bundle in its directory.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runtime: Option<OciRuntime>,
 }
 
-/// A program that makes containers by the OCI runtime specification, with the command line of runc(8).
+/// An OCI runtime with the command line of runc(8).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OciRuntime {
-    /// The program. Absolute.
+    /// An absolute path.
     pub program: PathBuf,
-    /// Arguments of its own, before the command's name.
+    /// Global arguments, placed before the subcommand.
     pub arguments: Vec<String>,
-    /// Where its state, its messages and the container's bundle are. Absolute; below the container's run directory.
+    /// Holds the runtime's state and log, and the container's bundle. Absolute, under the container's run directory.
     pub directory: PathBuf,
-    /// How it calls the container.
+    /// The container's id in the runtime.
     pub id: String,
 }
 
-/// The directory of the bundle in that of the runtime. The engine writes its `config.json`; who the user is, only whoever
-/// has the image mounted can say.
+/// The bundle directory within the runtime's. The engine writes its `config.json`; the shim fills in the user, which
+/// needs the mounted image.
 pub const BUNDLE: &str = "bundle";
 
-/// Which namespaces are the container's own; the others are the shim's, that is to say the host's.
+/// The namespaces that the container gets. It shares the others with the shim, and thus the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespaces {
-    /// Processes.
     pub pid: bool,
-    /// Network.
     pub network: bool,
     /// System V IPC and POSIX message queues.
     pub ipc: bool,
-    /// Host name.
+    /// Hostname.
     pub uts: bool,
-    /// View of the control groups.
     pub cgroup: bool,
 }
 
-/// Namespaces of other containers, each by a process in it.
+/// Namespaces of other containers to join, each identified by a process in it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Joined {
-    /// Processes.
     pub pid: Option<Peer>,
-    /// Network.
     pub network: Option<Peer>,
     /// System V IPC and POSIX message queues.
     pub ipc: Option<Peer>,
 }
 
-/// The user namespace of a container, which owns all others that it has.
+/// A container's user namespace, which owns all its other namespaces.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Users {
-    /// Who its users and groups are on the host.
+    /// The host ids of its users and groups.
     pub ids: IdRange,
-    /// The container whose user namespace it is, as it joins others of that container's namespaces.
+    /// The container whose user namespace is shared, because other namespaces of that container are joined.
     pub shared: Option<Peer>,
-    /// Directories of the root's layers. Their files belong in the container to whom they belong on the disk.
+    /// The root's layer directories. They are idmapped, so that files have the same owner in the container as on disk.
     pub layers: Vec<PathBuf>,
 }
 
-/// Ids of the host, for users and groups alike, which in a container are those from 0 on.
+/// A range of host uids and gids that map to the container's ids from 0.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdRange {
-    /// The one that is root in the container.
+    /// The host id of the container's root user.
     pub first: u32,
-    /// The number.
     pub count: u32,
 }
 
 impl IdRange {
-    /// An id of the container on the host, if it has one.
+    /// Maps a container id to a host id.
     #[must_use]
     pub fn on_host(self, id: u32) -> Option<u32> {
         if id < self.count { self.first.checked_add(id) } else { None }
     }
 
-    /// An id of the host in the container, if it has one.
+    /// Maps a host id to a container id.
     #[must_use]
     pub fn in_container(self, id: u32) -> Option<u32> {
         id.checked_sub(self.first).filter(|id| *id < self.count)
@@ -163,18 +152,18 @@ impl IdRange {
 pub struct Peer {
     /// In the shim's pid namespace.
     pub pid: i32,
-    /// When it was started, field 22 of /proc/PID/stat: the pid of another process is refused.
+    /// The start time (field 22 of /proc/PID/stat), which detects pid reuse.
     pub started: u64,
 }
 
-/// The control groups, made by the engine.
+/// The cgroups, created by the engine.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cgroups {
-    /// Directories of version 1 hierarchies that the first process joins.
+    /// The cgroup v1 directories that the first process joins.
     pub joined: Vec<PathBuf>,
-    /// The directory of the version 2 hierarchy that it is born in.
+    /// The cgroup v2 directory that it is cloned into.
     pub unified: Option<PathBuf>,
-    /// The file that counts its kills for want of memory.
+    /// The file that counts its OOM kills.
     pub oom: Option<OomCounter>,
 }
 
@@ -185,21 +174,20 @@ pub struct OomCounter {
     pub path: PathBuf,
 }
 
-/// The root file system: an overlay, mounted where only the container sees it.
+/// The root file system: an overlayfs that is mounted only in the container's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Root {
     /// Read-only layers, the topmost first.
     pub lower: Vec<PathBuf>,
-    /// The container's own layer.
+    /// The writable layer.
     pub upper: PathBuf,
-    /// What overlayfs needs beside it.
+    /// The overlayfs work directory.
     pub work: PathBuf,
-    /// An empty directory that it is mounted on, in the container's mount namespace.
+    /// An empty directory to mount it on, in the container's mount namespace.
     pub mountpoint: PathBuf,
-    /// Mounted read-only when everything is in place.
+    /// Remount it read-only after setup.
     pub read_only: bool,
-    /// What SELinux takes all its files for, and those of whatever else is mounted for the container alone; `None`: what it
-    /// takes them for anyway.
+    /// The SELinux label of all its files, and of the container's other private mounts. `None`: the default label.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
     /// Whether the overlay is volatile: the unmount does not sync the changes, and after a crash of the host they are lost.
@@ -210,24 +198,23 @@ pub struct Root {
 /// One file system in the container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Mount {
-    /// Absolute, in the container. Made if absent.
+    /// Absolute, in the container. Created if missing.
     pub target: String,
-    /// What is mounted.
     pub source: MountSource,
     /// `MOUNT_ATTR_*` bits, see mount_setattr(2).
     pub attributes: u64,
-    /// The attributes are those of the mount itself, and not of what is mounted below its source.
+    /// Apply the attributes only to this mount, not to submounts of its source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub topmost_only: bool,
     /// A bind mount does not inherit `noexec` from its source.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub executable: bool,
-    /// How mounts made later on either side travel.
+    /// How later mounts on either side propagate.
     pub propagation: Propagation,
 }
 
 impl Mount {
-    /// Where the shim mounts the source for another runtime, if that cannot take it itself: runtimes neither resolve a
+    /// The path at which the shim pre-mounts the source for an external runtime, if needed: runtimes neither resolve a
     /// subpath safely nor clear `noexec`. `index` is the position in [`Launch::mounts`].
     #[must_use]
     pub fn staged_source(&self, runtime: &OciRuntime, index: usize) -> Option<PathBuf> {
@@ -237,33 +224,31 @@ impl Mount {
     }
 }
 
-/// What is mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum MountSource {
-    /// A path of the host.
+    /// A bind mount of a host path.
     Bind {
         /// Absolute.
         path: PathBuf,
-        /// A path within `path`, which it cannot leave.
+        /// A path within `path`, which it cannot escape.
         subpath: Option<String>,
-        /// With the mounts below it.
+        /// Include submounts.
         recursive: bool,
-        /// If it is an empty directory, first copy into it what the image has at the target.
+        /// If the source is an empty directory, first populate it from the image's files at the target.
         copy_up: bool,
-        /// In a user namespace, its files belong in the container to whom they belong here.
+        /// In a user namespace, use an idmapped mount so that files keep their owners.
         #[serde(default)]
         mapped: bool,
     },
-    /// The files of an image, which nobody can write to.
+    /// A read-only mount of an image.
     Image {
         /// Its layers, the topmost first; at least one.
         lower: Vec<PathBuf>,
-        /// A path within the image, which it cannot leave.
+        /// A path within the image, which it cannot escape.
         subpath: Option<String>,
     },
-    /// What another container has at a path where only its shim can have mounted something.
+    /// A mount of another container, at a path that only its shim can have mounted.
     OfPeer {
-        /// The other container.
         peer: Peer,
         /// Absolute, in that container.
         path: String,
@@ -274,17 +259,17 @@ pub enum MountSource {
         kind: String,
         /// Shown in /proc/mounts.
         source: String,
-        /// For fsconfig(2); those without a value are flags. A tmpfs without `mode` gets that of its target.
+        /// Options for fsconfig(2); those without a value are flags. A tmpfs without `mode` inherits its target's.
         options: Vec<(String, Option<String>)>,
-        /// The target must not be reached through a symbolic link, which an image could plant.
+        /// Reject symlinks in the target path, which an image could plant.
         strict_target: bool,
     },
 }
 
-/// How mounts travel, see mount_namespaces(7).
+/// Mount propagation; see mount_namespaces(7).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Propagation {
-    /// They do not.
+    /// No propagation.
     #[default]
     Private,
     /// From the host to the container.
@@ -293,109 +278,99 @@ pub enum Propagation {
     Shared,
 }
 
-/// A device node to make.
+/// A device node to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DeviceNode {
     /// Absolute, in the container.
     pub path: String,
-    /// Which table the numbers are of.
     pub kind: DeviceKind,
-    /// Major number.
     pub major: u64,
-    /// Minor number.
     pub minor: u64,
     /// Permission bits.
     pub mode: u32,
     /// Owner.
     pub uid: u32,
-    /// Group.
     pub gid: u32,
 }
 
-/// A program of the host that is run while the container is made (`createContainer` of the OCI runtime specification).
+/// A host program that runs while the container is created (`createContainer` in the OCI runtime specification).
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Hook {
     /// Absolute, on the host.
     pub path: String,
-    /// Its own name, and its arguments.
+    /// Includes `argv[0]`.
     pub arguments: Vec<String>,
-    /// `KEY=value`; it has no others.
+    /// The complete environment, as `KEY=value`.
     pub environment: Vec<String>,
-    /// It is killed, and the start fails, when it takes longer.
+    /// On timeout, the hook is killed and the start fails.
     pub timeout_seconds: Option<u32>,
 }
 
-/// What a device node is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum DeviceKind {
-    /// Character device.
     Character,
-    /// Block device.
     Block,
 }
 
-/// A process to run in the container: the first one, or one of an exec.
+/// A process to run in the container: the first process or an exec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Process {
-    /// The program, looked up in the container's `PATH` unless it has a `/`, and its arguments.
+    /// The program and its arguments. A program without `/` is looked up in the container's `PATH`.
     pub arguments: Vec<String>,
     /// `KEY=value`.
     pub environment: Vec<String>,
     /// Absolute, in the container.
     pub working_dir: String,
-    /// Make the working directory if it is absent.
+    /// Create the working directory if it is missing.
     pub make_working_dir: bool,
     /// `user`, `user:group`, `uid:gid`; empty is root. Names are looked up in the container.
     pub user: String,
-    /// Further groups, by name or number.
+    /// Additional groups, by name or number.
     pub groups: Vec<String>,
-    /// What it may do.
     pub capabilities: Capabilities,
-    /// A setuid program gains nothing.
+    /// Prevents setuid programs from gaining privileges.
     pub no_new_privileges: bool,
-    /// Resource limits.
     pub limits: Vec<Limit>,
-    /// From -1000 to 1000; `None` leaves what the shim has.
+    /// From -1000 to 1000. `None` inherits the shim's.
     pub oom_score_adj: Option<i32>,
-    /// A terminal is its standard input and output.
+    /// Whether its standard streams are a TTY.
     pub terminal: bool,
     /// A compiled seccomp filter: an array of `struct sock_filter`.
     pub seccomp: Option<PathBuf>,
-    /// What AppArmor confines it by.
+    /// The AppArmor profile.
     #[serde(default)]
     pub confinement: Option<Confinement>,
-    /// Its SELinux label; `None`: what the policy makes of it.
+    /// The SELinux label. `None`: the policy's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub label: Option<String>,
 }
 
-/// A profile of AppArmor for a process.
+/// An AppArmor profile for a process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Confinement {
-    /// Its name, which the kernel knows.
+    /// The name of a loaded profile.
     pub profile: String,
-    /// From when on.
     pub moment: ConfinementMoment,
 }
 
-/// From when on a process is under its profile.
+/// When a process's profile takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ConfinementMoment {
-    /// Before it becomes its user. The profile must let it do that, and run its program. Unlike the other it does not make the
-    /// kernel forget that the process shall end with its parent.
+    /// Before the user switch. The profile must allow that and the exec. Unlike `Program`, this does not clear the
+    /// parent-death signal.
     Now,
-    /// With its program.
+    /// On exec.
     Program,
 }
 
-/// Capability sets as bit masks, bit N for the capability of number N (linux/capability.h).
+/// Capability sets as bit masks, with bit N for capability N (linux/capability.h).
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
-    /// The most that it or its children can ever have.
+    /// The upper bound for the process and its children.
     pub bounding: u64,
-    /// What it has when it is root, and what it may take.
+    /// Also the effective set if the process runs as root.
     pub permitted: u64,
-    /// Kept over the execution of programs by a user other than root.
+    /// Preserved across exec for a non-root user.
     pub ambient: u64,
 }
 
@@ -406,26 +381,24 @@ pub struct Limit {
     pub resource: u32,
     /// For messages: `nofile`.
     pub name: String,
-    /// In force.
     pub soft: u64,
-    /// To which a process may raise it.
     pub hard: u64,
 }
 
 /// The log files of one container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogFiles {
-    /// Where they lie. Absolute.
+    /// An absolute path.
     pub directory: PathBuf,
-    /// A file that has reached this many bytes is followed by the next one.
+    /// The file size at which the log rotates.
     pub max_bytes: u64,
-    /// The number of files that are kept, the one being written included. At least 1.
+    /// The number of files to keep, including the current one. At least 1.
     pub max_files: u32,
-    /// Files that are full are compressed.
+    /// Compress rotated files.
     #[serde(default)]
     pub compress: bool,
-    /// Output that the disk is too slow for waits in so many bytes of memory and is lost beyond them; without it, the
-    /// container waits for the disk.
+    /// The size of a memory buffer for output when the disk is slow; overflow is dropped. `None`: the container blocks
+    /// on the disk.
     #[serde(default)]
     pub buffer_bytes: Option<u64>,
 }

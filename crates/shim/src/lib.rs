@@ -1,7 +1,7 @@
-//! Formats between the engine and `stack-shim`: launch document, protocol, log files.
+//! Formats shared by the engine and `stack-shim`: launch document, protocol, log files.
 //!
-//! A shim is the parent of one container and survives the engine. A newer engine therefore reads what an older shim writes:
-//! fields are only added, with defaults.
+//! A shim is the parent of one container and outlives the engine. A newer engine must therefore read what an older shim
+//! writes: only add fields, with defaults.
 
 pub mod accounts;
 pub mod copy_up;

@@ -1,4 +1,4 @@
-//! Compresses full log files in a separate thread, so the container does not wait.
+//! Compresses rotated log files on a separate thread, so that the container does not block.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -13,7 +13,7 @@ use stack_shim::log_record::{compressed_name, file_name};
 
 use crate::log_files::numbers;
 
-/// At most one thread that compresses.
+/// Runs at most one compression thread.
 #[derive(Default)]
 pub struct Compressor {
     stop: Arc<AtomicBool>,
@@ -21,22 +21,22 @@ pub struct Compressor {
 }
 
 impl Compressor {
-    /// Begins to compress the files before `number`. While that is under way already, the next call catches up.
+    /// Starts compressing the files before `number`. If a compression is already running, the next call catches up.
     pub fn compress_before(&mut self, directory: &Path, number: u64) {
         if self.thread.as_ref().is_some_and(|thread| !thread.is_finished()) {
             return;
         }
         let (directory, stop) = (directory.to_owned(), Arc::clone(&self.stop));
         let work = std::thread::Builder::new().name("stack-shim-gz".to_owned()).stack_size(256 * 1024);
-        // A file that is not compressed is read as it is: a failure costs room on the disk, which the number of files bounds.
+        // Ignore failures: uncompressed files stay readable, and the file count bounds their disk usage.
         self.thread = work.spawn(move || drop(compress_all(&directory, number, &stop))).ok();
     }
 
-    /// Breaks off what is under way.
+    /// Cancels a running compression.
     pub fn stop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
         if let Some(thread) = self.thread.take() {
-            // It does not panic: the program would have ended.
+            // The thread cannot have panicked, since that would have aborted the process.
             let _ = thread.join();
         }
     }
@@ -46,7 +46,7 @@ fn partial(directory: &Path, number: u64) -> PathBuf {
     directory.join(compressed_name(number)).with_extension("gz.partial")
 }
 
-/// What an end in the middle left.
+/// Removes partial files left by an interrupted compression.
 fn clear_up(directory: &Path) -> io::Result<()> {
     for entry in fs::read_dir(directory)? {
         let path = entry?.path();
@@ -64,7 +64,8 @@ fn compress_all(directory: &Path, before: u64, stop: &AtomicBool) -> io::Result<
         if !plain.exists() {
             continue;
         }
-        // The compressed one is there only when it is whole, so an end between the two left both.
+        // The compressed file only appears once it is complete. If both exist, a previous run stopped before removing
+        // the plain one.
         if !compressed.exists() {
             let partial = partial(directory, number);
             let made = compress(&plain, &partial, stop).and_then(|whole| match whole {
@@ -75,15 +76,15 @@ fn compress_all(directory: &Path, before: u64, stop: &AtomicBool) -> io::Result<
                 Ok(true) => {}
                 Ok(false) => return Ok(()),
                 Err(error) => {
-                    // Full disks are where this fails, so nothing is left there.
+                    // The likely cause is a full disk, so free the space.
                     let _ = fs::remove_file(&partial);
                     return Err(error);
                 }
             }
         }
-        // Also when it is to be broken off now: two files of one content would stay otherwise.
+        // Do this even when cancelled, or both copies would remain.
         match fs::remove_file(&plain) {
-            // It was rotated away in the meantime, so that the other one must go, too.
+            // The file was rotated out meanwhile, so remove the compressed copy too.
             Err(error) if error.kind() == io::ErrorKind::NotFound => fs::remove_file(&compressed).or_else(absent)?,
             done => done?,
         }
@@ -98,7 +99,7 @@ fn absent(error: io::Error) -> io::Result<()> {
     if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(error) }
 }
 
-/// False when it was broken off.
+/// Returns false if cancelled.
 fn compress(from: &Path, to: &Path, stop: &AtomicBool) -> io::Result<bool> {
     let mut from = File::open(from)?;
     let mut to = GzEncoder::new(File::create(to)?, Compression::fast());
@@ -132,13 +133,13 @@ mod tests {
     }
 
     #[test]
-    fn full_files_are_compressed_and_the_rest_of_an_earlier_end_is_cleared_up() {
+    fn rotated_files_are_compressed_and_leftovers_are_removed() {
         let place = tempfile::tempdir().unwrap();
         let path = |name: &str| place.path().join(name);
         for number in 1..=4 {
             fs::write(path(&file_name(number)), format!("what is in {number}").repeat(1000)).unwrap();
         }
-        // An end before the plain file was removed, and one in the middle.
+        // Simulate one crash before the plain file was removed, and one during compression.
         compress(&path(&file_name(1)), &path(&compressed_name(1)), &AtomicBool::new(false)).unwrap();
         fs::write(partial(place.path(), 2), "half").unwrap();
         fs::write(partial(place.path(), 0), "of a file that is gone").unwrap();
@@ -154,12 +155,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_broken_off_leaves_the_file_as_it_was() {
+    fn cancelled_compression_leaves_the_file_unchanged() {
         let place = tempfile::tempdir().unwrap();
         fs::write(place.path().join(file_name(1)), "kept").unwrap();
         compress_all(place.path(), 2, &AtomicBool::new(true)).unwrap();
         assert_eq!(names(place.path()), ["0000000001.log"]);
-        // What is whole already takes the place of the other even then.
+        // An already complete compressed file still replaces the plain one.
         fs::write(place.path().join(compressed_name(1)), "whole").unwrap();
         compress_all(place.path(), 2, &AtomicBool::new(true)).unwrap();
         assert_eq!(names(place.path()), ["0000000001.log.gz"]);

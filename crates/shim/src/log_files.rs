@@ -26,15 +26,14 @@ struct Open {
 }
 
 impl FileWriter {
-    /// Nothing is opened yet.
+    /// Opens no file until the first write.
     pub fn new(files: LogFiles) -> Self {
         Self { files, open: None, compressor: Compressor::default(), lost: 0 }
     }
 
-    /// Writes records.
     pub fn write(&mut self, records: &[u8]) {
         if self.append(records).is_err() {
-            // A full disk must not stop the container. What is lost is counted, and the next output tries again.
+            // A full disk must not stop the container. Count the lost bytes and retry with the next output.
             self.lost = self.lost.saturating_add(u64::try_from(records.len()).unwrap_or(u64::MAX));
         }
     }
@@ -48,7 +47,7 @@ impl FileWriter {
             match open_next(&self.files, open.number) {
                 Ok(next) => open = next,
                 Err(error) => {
-                    // Kept: to find the end of a file again costs reading all of it.
+                    // Keep the file open: finding its end again means reading all of it.
                     self.open = Some(open);
                     return Err(error);
                 }
@@ -60,7 +59,7 @@ impl FileWriter {
         match open.file.write_all(records) {
             Ok(()) => open.length = open.length.saturating_add(u64::try_from(records.len()).unwrap_or(0)),
             Err(error) => {
-                // Part of it may be there. A file that cannot be cut is looked at anew.
+                // Truncate a partial write. If that fails, the file is rescanned on the next write.
                 if open.file.set_len(open.length).is_ok() {
                     self.open = Some(open);
                 }
@@ -71,17 +70,17 @@ impl FileWriter {
         Ok(())
     }
 
-    /// Makes what was written durable, as far as the disk lets us, and leaves nobody at work on the files.
+    /// Fsyncs the log on a best-effort basis and stops background work on the files.
     pub fn finish(&mut self) {
         self.compressor.stop();
         if let Some(open) = &self.open {
-            // There is nobody to tell; the records carry check sums.
+            // There is nowhere to report an error, and the records have checksums.
             let _ = open.file.sync_data();
         }
     }
 }
 
-/// The numbers of the files that there are, in order.
+/// The numbers of the existing log files, in order.
 pub fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
     let all: BTreeSet<u64> = fs::read_dir(directory)?
         .filter_map(Result::ok)
@@ -90,12 +89,12 @@ pub fn numbers(directory: &Path) -> io::Result<Vec<u64>> {
     Ok(all.into_iter().collect())
 }
 
-/// Opens the newest file for appending, without the torn record that a crash may have left at its end.
+/// Opens the newest file for appending, and truncates a torn record left by a crash.
 fn open_last(directory: &Path) -> io::Result<Open> {
     fs::create_dir_all(directory)?;
     let mut number = numbers(directory)?.last().copied().unwrap_or(1);
     if directory.join(compressed_name(number)).exists() {
-        // Nothing is added to what was compressed.
+        // Never append to a compressed file.
         number += 1;
     }
     let path = directory.join(file_name(number));
@@ -109,7 +108,7 @@ fn open_last(directory: &Path) -> io::Result<Open> {
     Ok(Open { file, number, length: whole })
 }
 
-/// Takes one file away, whichever names it has.
+/// Removes a log file, whether plain or compressed.
 fn remove(directory: &Path, number: u64) -> io::Result<()> {
     for name in [file_name(number), compressed_name(number)] {
         match fs::remove_file(directory.join(name)) {
@@ -120,7 +119,7 @@ fn remove(directory: &Path, number: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Goes on with the next file. The oldest go first: that may be what makes room for it.
+/// Rotates to the next file. Removes the oldest first, which may free the space for it.
 fn open_next(files: &LogFiles, after: u64) -> io::Result<Open> {
     let number = after + 1;
     let all = numbers(&files.directory)?;
@@ -132,7 +131,7 @@ fn open_next(files: &LogFiles, after: u64) -> io::Result<Open> {
     let path = files.directory.join(file_name(number));
     let file = OpenOptions::new().append(true).create_new(true).open(path)?;
     if kept == 0 {
-        // What stays goes at the next turn.
+        // If this fails, the next rotation retries.
         let _ = remove(&files.directory, after);
     }
     Ok(Open { file, number, length: 0 })

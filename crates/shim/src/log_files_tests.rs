@@ -41,7 +41,7 @@ fn write(log: &mut FileWriter, output: &[u8]) {
 }
 
 #[test]
-fn old_files_go_and_the_newest_stay() {
+fn rotation_removes_the_oldest_files() {
     let place = tempfile::tempdir().unwrap();
     let mut log = writer(place.path(), 200, 3);
     for number in 0..100 {
@@ -53,17 +53,17 @@ fn old_files_go_and_the_newest_stay() {
 }
 
 #[test]
-fn rotated_files_are_compressed_counted_once_and_taken_away_like_others() {
+fn rotated_files_are_compressed_counted_once_and_removed() {
     let place = tempfile::tempdir().unwrap();
     let mut log = writer(place.path(), 2000, 3);
     log.files.compress = true;
     for number in 0..1000 {
         write(&mut log, format!("line {number}\n").as_bytes());
-        // One more is there for a moment when it was rotated away while it was being compressed.
+        // An extra file can exist briefly if it was rotated out during compression.
         assert!(numbers(place.path()).unwrap().len() <= 4);
     }
     log.finish();
-    // What a thread was too late for is compressed with the next file.
+    // Files that the thread missed are compressed with the next one.
     let mut log = writer(place.path(), 2000, 3);
     log.files.compress = true;
     let mut number = 1000;
@@ -83,7 +83,7 @@ fn rotated_files_are_compressed_counted_once_and_taken_away_like_others() {
     let first: usize = String::from_utf8(all[0].clone()).unwrap().trim()[5..].parse().unwrap();
     let expected: Vec<Vec<u8>> = (first..number).map(|number| format!("line {number}\n").into_bytes()).collect();
     assert_eq!(all, expected, "no line twice and none missing");
-    // A container that is started again does not write to a compressed file.
+    // A restarted container does not append to a compressed file.
     fs::remove_file(place.path().join(file_name(newest(place.path())))).unwrap();
     let compressed = newest(place.path());
     let mut log = writer(place.path(), 2000, 3);
@@ -92,7 +92,7 @@ fn rotated_files_are_compressed_counted_once_and_taken_away_like_others() {
 }
 
 #[test]
-fn a_torn_record_is_cut_off_when_writing_goes_on() {
+fn torn_record_is_truncated_when_writing_resumes() {
     let place = tempfile::tempdir().unwrap();
     write(&mut writer(place.path(), 1 << 20, 2), b"whole\n");
     let path = place.path().join(file_name(1));
@@ -119,10 +119,10 @@ fn a_full_disk_loses_whole_lines_only_and_the_file_is_not_read_again() {
     }
     let open = log.open.as_ref().expect("the file stays open");
     assert_eq!(open.length, fs::metadata(place.path().join(file_name(1))).unwrap().len());
-    // Whole records alone, also while there is no room.
+    // The file has only whole records, even while the disk is full.
     let kept = outputs(place.path());
     assert!(kept.len() > 10 && kept[1..].iter().all(|output| *output == line), "{}", kept.len());
-    // Room comes from elsewhere.
+    // Free some space elsewhere.
     let path = place.path().join(file_name(1));
     fs::OpenOptions::new().write(true).open(&path).unwrap().set_len(0).unwrap();
     log.open.as_mut().unwrap().length = 0;
@@ -139,7 +139,7 @@ impl Drop for Mounted<'_> {
 }
 
 #[test]
-fn a_log_of_one_file_is_begun_anew() {
+fn single_file_log_starts_over() {
     let place = tempfile::tempdir().unwrap();
     let mut log = writer(place.path(), 200, 1);
     for number in 0..50 {
@@ -150,7 +150,7 @@ fn a_log_of_one_file_is_begun_anew() {
 }
 
 #[test]
-fn what_cannot_be_written_is_counted_and_writing_goes_on_later() {
+fn failed_writes_are_counted_and_writing_resumes() {
     let place = tempfile::tempdir().unwrap();
     let directory = place.path().join("logs");
     fs::write(&directory, "in the way").unwrap();

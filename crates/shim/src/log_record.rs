@@ -1,32 +1,31 @@
-//! Pure. The format of log files, `local`: records of a 17-byte head, the output as it was, and its length again.
+//! Pure. The `local` log file format: each record has a 17-byte header, the raw output, and its length again.
 //!
-//! | bytes | what |
+//! | bytes | content |
 //! |---|---|
 //! | 4 | length of the output, little endian |
 //! | 8 | nanoseconds since the Unix epoch, little endian |
-//! | 1 | bits 0-1 the stream: 1 standard output, 2 standard error; bit 7 set in every record |
-//! | 4 | check sum: FNV-1a of the twelve bytes before, the stream byte and the output |
-//! | n | the output, at most 16 KiB, with its line end if it has one |
-//! | 4 | length of the output again, so that a file can be read from its end |
+//! | 1 | bits 0-1 the stream: 1 stdout, 2 stderr; bit 7 set in every record |
+//! | 4 | checksum: FNV-1a of the preceding twelve bytes, the stream byte and the output |
+//! | n | the output, at most 16 KiB, including its newline if it has one |
+//! | 4 | length of the output again, so that a file can be read backwards |
 //!
-//! A file's name is its number, ten digits and `.log`; a full file is followed by the next number and never changes its number,
-//! so whoever follows the log cannot lose its place. A file that is followed by another may be compressed: then it is the same
-//! bytes by gzip, and its name ends with `.log.gz`. The compressed one is whole and durable before the other one goes.
+//! A file is named by its ten-digit number and `.log`. Rotation starts the next number and never renumbers, so a
+//! follower cannot lose its position. A rotated file may be gzipped and then ends in `.log.gz`. The compressed file is
+//! complete and durable before the plain one is removed.
 
-/// Output without a line end is cut into records of this many bytes.
+/// Longer lines are split into records of this many bytes.
 pub const LONGEST_OUTPUT: usize = 16 * 1024;
-/// Bytes of a record before the output.
+/// Size of a record's header.
 pub const HEAD: usize = 17;
-/// Bytes of a record after the output.
+/// Size of a record's trailer.
 pub const TAIL: usize = 4;
 
-/// Where output came from.
+/// The stream that output came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Stream {
-    /// Standard output, and both when there is a terminal.
+    /// Also carries stderr if there is a terminal.
     Stdout,
-    /// Standard error.
     Stderr,
 }
 
@@ -35,28 +34,27 @@ pub enum Stream {
 pub struct Record<'a> {
     /// Nanoseconds since the Unix epoch.
     pub time: u64,
-    /// Where it came from.
     pub stream: Stream,
-    /// As it was written. The line goes on in the stream's next record if it does not end with a line end.
+    /// The raw bytes. Without a trailing newline, the line continues in the stream's next record.
     pub output: &'a [u8],
 }
 
-/// Why bytes are no record.
+/// Why bytes could not be decoded as a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Broken {
-    /// There are too few of them: more may come.
+    /// The record is incomplete; more bytes may follow.
     Short,
-    /// They can never become one.
+    /// The record is corrupt.
     Damaged,
 }
 
 fn check_sum(head: &[u8], output: &[u8]) -> u32 {
-    // Two plain loops: a chained iterator asks at each byte which part it is in.
+    // Two plain loops are faster: a chained iterator branches on every byte.
     let add = |sum: u32, &byte: &u8| (sum ^ u32::from(byte)).wrapping_mul(0x0100_0193);
     output.iter().fold(head.iter().fold(0x811c_9dc5, add), add)
 }
 
-/// Appends a record to `to`. `output` beyond [`LONGEST_OUTPUT`] is the caller's to cut.
+/// Appends a record to `to`. The caller must split output longer than [`LONGEST_OUTPUT`].
 pub fn encode(record: &Record<'_>, to: &mut Vec<u8>) {
     let output = &record.output[..record.output.len().min(LONGEST_OUTPUT)];
     let length = u32::try_from(output.len()).unwrap_or(0).to_le_bytes();
@@ -77,10 +75,7 @@ fn number(bytes: &[u8]) -> u32 {
     bytes.try_into().map(u32::from_le_bytes).unwrap_or(0)
 }
 
-/// The record that `bytes` start with, and how many bytes it takes.
-///
-/// # Errors
-/// When they do not start with a whole record.
+/// Decodes the record at the start of `bytes`, and returns it with its size.
 pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), Broken> {
     if bytes.len() < HEAD {
         return Err(Broken::Short);
@@ -106,7 +101,7 @@ pub fn decode(bytes: &[u8]) -> Result<(Record<'_>, usize), Broken> {
     Ok((Record { time, stream, output }, whole))
 }
 
-/// How many of `bytes` are whole records, from the start.
+/// The length of the prefix of `bytes` that consists of whole records.
 #[must_use]
 pub fn whole_records(bytes: &[u8]) -> usize {
     let mut at = 0;
@@ -122,7 +117,7 @@ pub fn file_name(number: u64) -> String {
     format!("{number:010}.log")
 }
 
-/// The name of a log file that is compressed.
+/// A compressed log file's name.
 #[must_use]
 pub fn compressed_name(number: u64) -> String {
     format!("{number:010}.log.gz")
@@ -159,7 +154,7 @@ mod tests {
         }
 
         #[test]
-        fn a_changed_byte_is_noticed(at in 0usize..30, flip in 1u8..) {
+        fn changed_byte_is_detected(at in 0usize..30, flip in 1u8..) {
             let mut bytes = Vec::new();
             encode(&Record { time: 7, stream: Stream::Stdout, output: b"some words" }, &mut bytes);
             let at = at % bytes.len();
@@ -168,7 +163,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = whole_records(&bytes);
         }
     }

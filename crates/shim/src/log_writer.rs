@@ -10,14 +10,14 @@ use stack_shim::log_record::{LONGEST_OUTPUT, Record, Stream, encode};
 
 use crate::log_files::FileWriter;
 
-/// At most so many bytes of records are written at a time, so that memory stays small.
+/// Maximum bytes per write, to bound memory use.
 const BATCH: usize = 64 * 1024;
 
-/// The log of one container, or of none when output is discarded.
+/// A container's log, or a sink that discards the output.
 pub struct LogWriter {
     sink: Sink,
     batch: Vec<u8>,
-    /// No more is written at a time than a file may have, so that no file is more than twice as long.
+    /// The write size, capped at the file size limit so that no file exceeds twice that limit.
     most: usize,
 }
 
@@ -28,7 +28,7 @@ enum Sink {
 }
 
 impl LogWriter {
-    /// Nothing is opened yet.
+    /// Opens no file until the first write.
     pub fn new(files: Option<LogFiles>) -> Self {
         let most = files.as_ref().and_then(|files| usize::try_from(files.max_bytes).ok()).unwrap_or(BATCH).min(BATCH);
         let sink = match files {
@@ -41,8 +41,8 @@ impl LogWriter {
         Self { sink, batch: Vec::new(), most }
     }
 
-    /// Takes whole lines from the front of `pending`, and everything if the stream has ended, and writes them. A line
-    /// that is too long goes in parts.
+    /// Writes the complete lines at the front of `pending`, or everything if the stream has ended. Overlong lines are
+    /// split.
     pub fn take(&mut self, stream: Stream, pending: &mut Vec<u8>, ended: bool, time: u64) {
         if matches!(self.sink, Sink::Nowhere) {
             pending.clear();
@@ -80,7 +80,7 @@ impl LogWriter {
         self.batch.clear();
     }
 
-    /// Waits until everything is in the file system, and says how many bytes of records could not be written.
+    /// Waits until all records are written. Returns the number of bytes that were lost.
     pub fn settle(&mut self) -> u64 {
         match &mut self.sink {
             Sink::Nowhere => 0,
@@ -89,7 +89,7 @@ impl LogWriter {
         }
     }
 
-    /// Makes what was written durable, as far as the disk lets us.
+    /// Fsyncs the log on a best-effort basis.
     pub fn finish(&mut self) {
         match &mut self.sink {
             Sink::Nowhere => {}
@@ -99,11 +99,12 @@ impl LogWriter {
     }
 }
 
-/// Records that wait for the disk, and the thread that writes them.
+/// Buffered records, and the thread that writes them.
 struct Queue {
     shared: Arc<Shared>,
     limit: u64,
-    /// Taken along by the thread, which is begun with the first output: a shim makes its container before it has threads.
+    /// Moved into the thread, which starts with the first output because the shim must be single-threaded while it
+    /// creates the container.
     files: Option<LogFiles>,
     thread: Option<JoinHandle<()>>,
 }
@@ -121,7 +122,7 @@ struct Waiting {
     /// The thread has taken a batch that is not written yet.
     busy: bool,
     closed: bool,
-    /// Bytes of records that found no room or could not be written.
+    /// Bytes of records that overflowed the queue or could not be written.
     lost: u64,
 }
 
@@ -144,13 +145,13 @@ impl Queue {
         if let Some(files) = self.files.take() {
             match write_behind(files.clone(), Arc::clone(&self.shared)) {
                 Ok(thread) => self.thread = Some(thread),
-                // No thread can be had now: what comes is lost until one can.
+                // The thread could not be spawned. Output is lost until it can be.
                 Err(_) => self.files = Some(files),
             }
         }
         let mut waiting = self.shared.lock();
         let size = length(records);
-        // One batch is always taken, however small the room is: as Docker does it.
+        // As in Docker, an empty queue always accepts one batch, however small the limit.
         if self.thread.is_none() || (waiting.bytes > 0 && waiting.bytes.saturating_add(size) > self.limit) {
             waiting.lost = waiting.lost.saturating_add(size);
             return;
@@ -172,7 +173,7 @@ impl Queue {
         self.shared.lock().closed = true;
         self.shared.changed.notify_all();
         if let Some(thread) = self.thread.take() {
-            // It does not panic: the program would have ended.
+            // The thread cannot have panicked, since that would have aborted the process.
             let _ = thread.join();
         }
     }
@@ -229,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_parts_and_the_rest_at_the_end() {
+    fn lines_partial_lines_and_the_remainder_are_written() {
         let place = tempfile::tempdir().unwrap();
         let mut log = LogWriter::new(Some(files(place.path(), None)));
         let mut pending = b"one\ntwo\xff\nthr".to_vec();
@@ -244,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn no_file_is_much_longer_than_it_may_be_though_much_comes_at_once() {
+    fn large_bursts_do_not_exceed_the_file_size_by_much() {
         let place = tempfile::tempdir().unwrap();
         let files = LogFiles { max_bytes: 1000, max_files: 1000, ..files(place.path(), None) };
         LogWriter::new(Some(files)).take(Stream::Stdout, &mut b"a line\n".repeat(10_000), false, 1);
@@ -268,11 +269,11 @@ mod tests {
     }
 
     #[test]
-    fn what_a_full_queue_has_no_room_for_is_lost_and_counted() {
+    fn queue_overflow_is_dropped_and_counted() {
         let place = tempfile::tempdir().unwrap();
         let mut log = LogWriter::new(Some(files(place.path(), Some(100))));
         let Sink::Queue(queue) = &mut log.sink else { panic!("it has a queue") };
-        // A thread that does not get to write.
+        // Simulate a writer thread that never runs.
         let files = queue.files.take().unwrap();
         queue.thread = Some(std::thread::spawn(|| ()));
         for number in 0..10 {

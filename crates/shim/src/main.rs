@@ -1,10 +1,10 @@
 //! `stack-shim`: the parent of one container, started by the engine.
 //!
-//! - `stack-shim run DIRECTORY` creates the container of the launch document in `DIRECTORY`. Standard input is the listening
-//!   socket.
-//! - `stack-shim exec DIRECTORY` does the same for another process in a running container. Without `DIRECTORY` the process ends
-//!   with the connection on standard input.
-//! - `stack-shim users DIRECTORY FIRST COUNT` tests the support for user namespaces with these ids, in an empty directory.
+//! - `stack-shim run DIRECTORY` creates the container described by the launch document in `DIRECTORY`. Stdin is the
+//!   listening socket.
+//! - `stack-shim exec DIRECTORY` does the same for another process in a running container. Without `DIRECTORY`, the
+//!   process ends when the connection on stdin closes.
+//! - `stack-shim users DIRECTORY FIRST COUNT` probes user namespace support with these ids, in an empty directory.
 
 mod confinement;
 mod connection;
@@ -34,7 +34,7 @@ use std::process::ExitCode;
 
 use stack_shim::launch::IdRange;
 
-/// Moves standard input out of the way, so that a container's process cannot inherit it.
+/// Moves stdin to another file descriptor, so that a container's process cannot inherit it.
 fn take_standard_input() -> std::io::Result<OwnedFd> {
     let input = std::io::stdin().as_fd().try_clone_to_owned()?;
     nix::unistd::dup2_stdin(std::fs::OpenOptions::new().read(true).write(true).open("/dev/null")?)?;
@@ -53,7 +53,7 @@ fn main() -> ExitCode {
             (Ok(first), Ok(count)) => {
                 users::probe(Path::new(directory), IdRange { first, count }).map_err(std::io::Error::other)
             }
-            _ => Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, "expected the ids as numbers")),
+            _ => Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, "expected numeric ids")),
         },
         [Some("--version")] => writeln!(std::io::stdout(), "stack-shim {}", env!("CARGO_PKG_VERSION")),
         _ => Err(std::io::Error::new(
@@ -64,7 +64,7 @@ fn main() -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            // If even this cannot be written there is nothing left to do.
+            // There is nowhere to report a failure to write to stderr.
             let _ = writeln!(std::io::stderr(), "stack-shim: {error}");
             ExitCode::FAILURE
         }

@@ -1,4 +1,4 @@
-//! System calls for mounts and paths without a safe wrapper in our libraries, with checked results.
+//! Checked wrappers for the mount and path system calls that our dependencies do not cover.
 
 use std::collections::BTreeSet;
 use std::ffi::{CStr, CString};
@@ -13,23 +13,23 @@ use crate::launch::Root;
 use crate::root_path::{self, Links};
 use crate::user_namespace::in_user_namespace;
 
-/// Fails with the thread's last error when a call returned a negative number.
+/// Converts a negative return value to the `errno` error.
 fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 fn owned(result: libc::c_long) -> io::Result<OwnedFd> {
     let fd = libc::c_int::try_from(checked(result)?).map_err(io::Error::other)?;
-    // SAFETY: the kernel has just made this descriptor for us, and nothing else knows it.
+    // SAFETY: the kernel just created this descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// A C string of `text`, which must have no NUL byte.
+/// Converts `text` to a C string. Fails if it contains a NUL byte.
 pub fn c_string(text: impl Into<Vec<u8>>) -> io::Result<CString> {
-    CString::new(text).map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "it has a NUL byte"))
+    CString::new(text).map_err(|_| io::Error::new(io::ErrorKind::InvalidInput, "it contains a NUL byte"))
 }
 
-/// openat2(2). `resolve` is made of `RESOLVE_*`; the descriptor is closed on exec.
+/// openat2(2) with `O_CLOEXEC`. `resolve` is a set of `RESOLVE_*` flags.
 pub fn openat2(directory: BorrowedFd<'_>, path: &CStr, flags: i32, resolve: u64) -> io::Result<OwnedFd> {
     // SAFETY: all zeros is a valid `open_how`.
     let mut how: libc::open_how = unsafe { std::mem::zeroed() };
@@ -48,7 +48,7 @@ pub fn openat2(directory: BorrowedFd<'_>, path: &CStr, flags: i32, resolve: u64)
             )
         });
         match result {
-            // A rename elsewhere made the kernel unsure about `..`: it asks to try again.
+            // A concurrent rename raced with resolving `..`, so the kernel asks for a retry.
             Err(error) if error.raw_os_error() == Some(libc::EAGAIN) => {}
             result => return result,
         }
@@ -66,7 +66,7 @@ pub fn clone_tree(directory: Option<BorrowedFd<'_>>, path: &CStr, recursive: boo
     owned(unsafe { libc::syscall(libc::SYS_open_tree, directory, path.as_ptr(), flags) })
 }
 
-/// Attaches a detached mount on what `target` refers to.
+/// Attaches a detached mount at `target`.
 pub fn move_mount(mount: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<()> {
     let flags = libc::MOVE_MOUNT_F_EMPTY_PATH | libc::MOVE_MOUNT_T_EMPTY_PATH;
     // SAFETY: both paths are static empty strings.
@@ -76,25 +76,26 @@ pub fn move_mount(mount: BorrowedFd<'_>, target: BorrowedFd<'_>) -> io::Result<(
     Ok(())
 }
 
-/// Changes attributes and propagation (`MS_PRIVATE`, `MS_SLAVE`, or 0 to leave it) of a mount.
+/// Changes a mount's attributes and propagation (`MS_PRIVATE`, `MS_SLAVE`, or 0 for no change).
 pub fn mount_setattr(mount: BorrowedFd<'_>, set: u64, propagation: u64, recursive: bool) -> io::Result<()> {
     set_attributes(mount, &libc::mount_attr { attr_set: set, attr_clr: 0, propagation, userns_fd: 0 }, recursive)
 }
 
-/// Clears `noexec` of a mount, unless the owner of an outer user namespace has locked it.
+/// Clears a mount's `noexec` flag, unless an outer user namespace has locked it.
 pub fn allow_exec(mount: BorrowedFd<'_>) -> io::Result<()> {
     let attributes = libc::mount_attr { attr_set: 0, attr_clr: libc::MOUNT_ATTR_NOEXEC, propagation: 0, userns_fd: 0 };
     match set_attributes(mount, &attributes, false) {
-        // Most of these files are only read, so the container must start.
+        // Most of these files are only read, so let the container start anyway.
         Err(error) if error.raw_os_error() == Some(libc::EPERM) && in_user_namespace() => Ok(()),
         result => result,
     }
 }
 
-/// Makes a detached mount show its files as belonging to the ids that the user namespace has for their owners.
+/// Turns a detached mount into an idmapped mount for the user namespace.
 ///
 /// # Errors
-/// When the kernel or the file system cannot do that (`EINVAL`, `EOPNOTSUPP`), or the mount is mapped already (`EPERM`).
+/// Fails if the kernel or the file system does not support it (`EINVAL`, `EOPNOTSUPP`), or if the mount is already
+/// idmapped (`EPERM`).
 pub fn map_owners(mount: BorrowedFd<'_>, users: BorrowedFd<'_>, recursive: bool) -> io::Result<()> {
     let userns_fd = u64::from(users.as_raw_fd().unsigned_abs());
     let attributes = libc::mount_attr { attr_set: libc::MOUNT_ATTR_IDMAP, attr_clr: 0, propagation: 0, userns_fd };
@@ -117,11 +118,11 @@ fn set_attributes(mount: BorrowedFd<'_>, attributes: &libc::mount_attr, recursiv
     Ok(())
 }
 
-/// A file system that is being configured, see fsopen(2).
+/// A file system context; see fsopen(2).
 pub struct FilesystemContext(OwnedFd);
 
 impl FilesystemContext {
-    /// Starts with the kind's defaults.
+    /// Opens a context with the file system type's defaults.
     pub fn open(kind: &str) -> io::Result<Self> {
         let kind = c_string(kind)?;
         // SAFETY: `kind` outlives the call.
@@ -138,7 +139,7 @@ impl FilesystemContext {
         Ok(())
     }
 
-    /// An error with what the file system said about it, which is often more than a number.
+    /// Adds the file system's log message to an error, since it often says more than the errno.
     fn explained(&self, error: &io::Error) -> io::Error {
         let mut message = [0u8; 512];
         // SAFETY: `message` is writable for its length.
@@ -157,12 +158,12 @@ impl FilesystemContext {
         self.configure(libc::FSCONFIG_SET_STRING, Some(&c_string(key)?), Some(value), 0)
     }
 
-    /// Sets an option that has none.
+    /// Sets a flag option.
     pub fn flag(&self, key: &str) -> io::Result<()> {
         self.configure(libc::FSCONFIG_SET_FLAG, Some(&c_string(key)?), None, 0)
     }
 
-    /// Makes the file system and a detached mount of it with `MOUNT_ATTR_*` bits.
+    /// Creates the file system and returns a detached mount with these `MOUNT_ATTR_*` bits.
     pub fn mount(self, attributes: u64) -> io::Result<OwnedFd> {
         self.configure(libc::FSCONFIG_CMD_CREATE, None, None, 0)?;
         // SAFETY: no pointers.
@@ -170,33 +171,29 @@ impl FilesystemContext {
     }
 }
 
-/// The overlay of a root file system, not mounted anywhere yet.
-///
-/// # Errors
-/// When the kernel refuses it.
+/// Creates a detached overlayfs mount for a root file system.
 pub fn overlay(root: &Root) -> io::Result<OwnedFd> {
-    // Containers that an earlier release created can have a repeated layer in their record.
+    // Containers created by an earlier release can have a duplicate layer in their record.
     let mut seen = BTreeSet::new();
     let lower: Vec<PathBuf> = root.lower.iter().filter(|layer| seen.insert(*layer)).cloned().collect();
     Layers { lower: &lower, ..Layers::of(root) }.overlay()
 }
 
-/// The files of an image by themselves, or those at a path of it, as a mount that is not attached yet and that nobody can
-/// write to. `mountpoint` is an empty directory that something can be mounted on for a moment, in a namespace that nobody else
-/// is in. `label`: what SELinux takes them for.
+/// Creates a detached, read-only mount of an image or of a path within it. `mountpoint` is an empty directory for a
+/// temporary mount, in a private mount namespace. `label` is the SELinux label.
 ///
 /// # Errors
-/// When the kernel refuses it, or the image has no such path.
+/// Fails on a kernel error or if the image has no such path.
 pub fn image(lower: &[PathBuf], subpath: Option<&str>, mountpoint: &Path, label: Option<&str>) -> io::Result<OwnedFd> {
     let overlay = |lower: &[PathBuf]| Layers { lower, written: None, mountpoint, label, volatile: false }.overlay();
     let whole = match lower {
-        // An overlay needs two directories where none is written to, and only a mount of its own can have a label.
+        // A label needs a separate mount, and a read-only overlay needs at least two lower directories.
         [single] if label.is_some() => overlay(&[single.clone(), mountpoint.to_owned()])?,
         [single] => clone_tree(None, &path_string(single)?, false)?,
         layers => overlay(layers)?,
     };
     let Some(subpath) = subpath else { return Ok(whole) };
-    // Only what is attached can be taken in parts.
+    // A subtree can only be cloned from an attached mount.
     move_mount(whole.as_fd(), std::fs::File::open(mountpoint)?.as_fd())?;
     let part = root_path::open(whole.as_fd(), subpath, libc::O_PATH, Links::Follow)
         .and_then(|within| clone_tree(Some(within.as_fd()), c"", false));
@@ -213,13 +210,13 @@ fn path_string(path: &Path) -> io::Result<CString> {
 struct Layers<'a> {
     /// Read-only, the topmost first.
     lower: &'a [PathBuf],
-    /// Where changes go, and what overlayfs needs beside it. `None`: nobody can change anything.
+    /// The upper and work directories. `None` for a read-only overlay.
     written: Option<(&'a Path, &'a Path)>,
-    /// A directory that it can be mounted on for a moment.
+    /// A directory for mounting it temporarily.
     mountpoint: &'a Path,
-    /// What SELinux takes its files for.
+    /// The SELinux label of its files.
     label: Option<&'a str>,
-    /// Its end does not wait for the disk.
+    /// Skip the sync on unmount.
     volatile: bool,
 }
 
@@ -236,14 +233,14 @@ impl<'a> Layers<'a> {
 
     fn overlay(self) -> io::Result<OwnedFd> {
         let context = FilesystemContext::open("overlay")?;
-        // Before Linux 6.5 overlayfs is given its options all at once, and this takes any word until it mounts.
+        // Before Linux 6.5, overlayfs parses all options at mount time, so even a bogus option is accepted here.
         if context.set("stack", c"no such option").is_ok() {
             return self.overlay_by_old_call();
         }
         context.set("source", c"overlay")?;
         for (index, lower) in self.lower.iter().enumerate() {
             match context.set("lowerdir+", &path_string(lower)?) {
-                // Before Linux 6.8 there is no such option.
+                // This option only exists since Linux 6.8.
                 Err(_) if index == 0 => return self.overlay_by_old_call(),
                 result => result?,
             }
@@ -267,9 +264,10 @@ impl<'a> Layers<'a> {
         context.mount(0)
     }
 
-    /// Layers may be images with a file system each. Then overlayfs must be told to give files of all layers one device number and
-    /// lasting inode numbers, as it does for layers that are directories beside each other. The price is inode numbers above
-    /// 2^32. Without it `du -x` misses files, and directories change their numbers under programs such as tar.
+    /// Whether the layers are on different file systems, as when each is a mounted image. Overlayfs must then be told
+    /// to use one device number and persistent inode numbers, as it does by default on a single file system. The cost
+    /// is inode numbers above 2^32. Without it, `du -x` misses files, and directory inode numbers change while programs
+    /// such as tar run.
     fn is_on_several_file_systems(&self) -> io::Result<bool> {
         let written = self.written.map(|(upper, _)| upper);
         let all = self.lower.iter().map(PathBuf::as_path).chain(written);
@@ -277,7 +275,8 @@ impl<'a> Layers<'a> {
         Ok(devices.len() > 1)
     }
 
-    /// The same by mount(2), whose options must fit one page: the layers are named by descriptors to keep them short.
+    /// Mounts the overlay with the legacy mount(2). Its options must fit into one page, so layers are referenced by
+    /// file descriptor.
     fn overlay_by_old_call(self) -> io::Result<OwnedFd> {
         let opened: Vec<std::fs::File> = self.lower.iter().map(std::fs::File::open).collect::<io::Result<_>>()?;
         let name = |file: &std::fs::File| format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -291,7 +290,7 @@ impl<'a> Layers<'a> {
             options.push_str(&format!(",upperdir={},workdir={}", name(upper), name(work)));
         }
         if let Some(label) = self.label {
-            // Categories are separated by commas.
+            // Quote the label, since its categories contain commas.
             options.push_str(&format!(",context=\"{label}\""));
         }
         if self.is_on_several_file_systems()? {
@@ -320,9 +319,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn both_calls_make_the_same_overlay() {
+    fn both_mount_apis_create_the_same_overlay() {
         let place = tempfile::tempdir().unwrap();
-        // In a thread of its own, whose mounts nobody else sees.
+        // Run on a separate thread with a private mount namespace.
         let look = |overlay: fn(&Root) -> io::Result<OwnedFd>, name: &str| {
             let at = |what: &str| place.path().join(name).join(what);
             for directory in ["lower/top/sub", "lower/bottom", "upper", "work", "root"] {
@@ -344,7 +343,7 @@ mod tests {
                     unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS).unwrap();
                     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
                         .unwrap();
-                    // A layer with a file system of its own.
+                    // A layer on its own file system.
                     mount(Some("top"), &root.lower[0], Some("tmpfs"), MsFlags::empty(), None::<&str>).unwrap();
                     fs::write(root.lower[0].join("file"), "top").unwrap();
                     let tree = overlay(&root).unwrap();
@@ -364,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_by_itself_is_seen_in_whole_and_in_part_and_cannot_be_written_to() {
+    fn image_mount_is_read_only_and_supports_subpaths() {
         let place = tempfile::tempdir().unwrap();
         let at = |what: &str| place.path().join(what);
         for directory in ["top/sub", "bottom/sub", "bottom/gone", "empty", "here"] {
@@ -374,7 +373,7 @@ mod tests {
         fs::write(at("bottom/sub/file"), "bottom").unwrap();
         fs::write(at("bottom/sub/other"), "other").unwrap();
         std::os::unix::fs::symlink("/../../sub", at("bottom/link")).unwrap();
-        // As an image says that a directory of a lower layer is not there.
+        // A whiteout that hides a directory of a lower layer.
         nix::sys::stat::mknod(&at("top/gone"), nix::sys::stat::SFlag::S_IFCHR, nix::sys::stat::Mode::empty(), 0)
             .unwrap();
         let layers = [at("top"), at("bottom")];
@@ -396,7 +395,7 @@ mod tests {
                 };
                 assert_eq!(seen(&layers, None), ("link sub".to_owned(), false));
                 assert_eq!(seen(&layers, Some("sub")), ("file other".to_owned(), false));
-                // A link of the image leads to another place of the image, however far it climbs.
+                // A symlink resolves within the image, however many `..` it has.
                 assert_eq!(seen(&layers, Some("link")), ("file other".to_owned(), false));
                 assert_eq!(seen(&layers, Some("../../sub")), ("file other".to_owned(), false));
                 let error = image(&layers, Some("gone"), &here, None).unwrap_err();

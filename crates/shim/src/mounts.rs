@@ -1,5 +1,5 @@
-//! Builds the file systems of the container in its mount namespace. It uses file descriptors instead of paths, which others could
-//! change.
+//! Builds the container's file systems in its mount namespace. Uses file descriptors rather than paths, which other
+//! processes could swap.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -24,16 +24,16 @@ use crate::peer::Peers;
 use crate::users::cannot_map;
 use crate::{devices, syscalls};
 
-/// The source of a bind mount, held since before the host's mounts were left.
+/// The source of a bind mount, opened before detaching from the host's mounts.
 pub struct Source {
     tree: OwnedFd,
     is_directory: bool,
 }
 
-/// Takes hold of every bind mount's source, in the order of the mounts. Done first, while the copies still belong to the
-/// host's peer groups, so that a mount may be shared with the host if that is asked for.
+/// Opens every bind mount's source, in mount order. This must happen first, while the copies are still in the host's
+/// peer groups, so that shared propagation works.
 ///
-/// `users`: the user namespace by whose ids the files of some belong to somebody.
+/// `users` is the user namespace for idmapped mounts.
 pub fn take_sources(
     mounts: &[Mount],
     peers: &Peers,
@@ -42,7 +42,7 @@ pub fn take_sources(
     mounts
         .iter()
         .map(|mount| match &mount.source {
-            // Made here and not taken from the host: see `take_images`.
+            // These do not come from the host; see `take_images`.
             MountSource::Filesystem { .. } | MountSource::Image { .. } => Ok(None),
             MountSource::OfPeer { peer, path } => take_of_peer(peers.get(*peer)?, path).map(Some),
             MountSource::Bind { path, subpath, recursive, mapped, .. } => {
@@ -60,14 +60,14 @@ fn take_bind(
     users: Option<BorrowedFd<'_>>,
 ) -> Result<Source, Failure> {
     let shown = path.display();
-    let step = || format!("take {shown} for the mount at {}", mount.target);
+    let step = || format!("open {shown} for the mount at {}", mount.target);
     let missing = |error: io::Error| {
         if error.kind() == io::ErrorKind::NotFound {
             let reason = match subpath {
                 Some(subpath) => {
-                    format!("cannot access path {subpath} in {shown}: make it, or correct the subpath")
+                    format!("cannot access path {subpath} in {shown}: create it, or correct the subpath")
                 }
-                None => format!("there is no {shown} on this host: make it, or correct the path"),
+                None => format!("{shown} does not exist on this host: create it, or correct the path"),
             };
             failure(FailureKind::MountSourceMissing, step(), reason)
         } else {
@@ -102,9 +102,9 @@ pub fn stage(mount: &Mount, place: &Path) -> Result<(), Failure> {
     move_mount(source.tree.as_fd(), File::open(place).during(step)?.as_fd()).during(step)
 }
 
-/// Takes what another container has mounted at `path`, and returns to this namespace.
+/// Clones another container's mount at `path`, then returns to this namespace.
 fn take_of_peer(there: BorrowedFd<'_>, path: &str) -> Result<Source, Failure> {
-    let step = || format!("take {path} of the other container");
+    let step = || format!("open {path} in the other container");
     let here = File::open("/proc/self/ns/mnt").during(step)?;
     setns(there, CloneFlags::CLONE_NEWNS).during(step)?;
     let taken = File::open("/").and_then(|root| {
@@ -113,36 +113,35 @@ fn take_of_peer(there: BorrowedFd<'_>, path: &str) -> Result<Source, Failure> {
     });
     setns(here.as_fd(), CloneFlags::CLONE_NEWNS).during(step)?;
     let tree = taken.during(step)?;
-    // Of its memory and nothing else: it could have put something in its place.
+    // Accept only a tmpfs: the other container could have replaced the mount.
     if nix::sys::statfs::fstatfs(&tree).during(step)?.filesystem_type() != nix::sys::statfs::TMPFS_MAGIC {
-        return Err(failure(FailureKind::Setting, step(), "the other container has put something in its place"));
+        return Err(failure(FailureKind::Setting, step(), "the other container has replaced the mount"));
     }
     Ok(Source { tree, is_directory: true })
 }
 
-/// Makes every mount of this namespace private: nothing that is mounted from here on is seen by the host.
+/// Makes all mounts in this namespace private, so that new mounts do not propagate to the host.
 pub fn leave_peers() -> Result<(), Failure> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>)
         .during(|| "make the mounts private".to_owned())
 }
 
-/// Makes every mount of this namespace one that only follows the host's: nothing that is mounted from here on is seen by the
-/// host.
+/// Makes all mounts in this namespace slaves of the host's, so that new mounts do not propagate to the host.
 pub fn follow_peers() -> Result<(), Failure> {
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
-        .during(|| "leave the host's mounts".to_owned())
+        .during(|| "stop mount propagation to the host".to_owned())
 }
 
-/// Makes the mounts of images, in the order of the mounts. Done where nothing that is mounted is seen by the host, and before
-/// the root is mounted, because each is put at the root's place for a moment.
+/// Creates the image mounts, in mount order. Call it after propagation to the host is off and before mounting the root,
+/// because each is temporarily attached at the root's mountpoint.
 pub fn take_images(launch: &Launch, sources: &mut [Option<Source>]) -> Result<(), Failure> {
     let label = launch.root.label.as_deref();
     for (mount, source) in launch.mounts.iter().zip(sources) {
         let MountSource::Image { lower, subpath } = &mount.source else { continue };
-        let step = || format!("take the files of an image for the mount at {}", mount.target);
+        let step = || format!("open the image for the mount at {}", mount.target);
         let tree = image(lower, subpath.as_deref(), &launch.root.mountpoint, label).map_err(|error| match subpath {
             Some(subpath) if error.kind() == io::ErrorKind::NotFound => {
-                let reason = format!("there is no `{subpath}` in the image: correct the subpath");
+                let reason = format!("`{subpath}` does not exist in the image: correct the subpath");
                 failure(FailureKind::MountSourceMissing, step(), reason)
             }
             _ => failing(&error, step()),
@@ -159,20 +158,20 @@ pub fn mount_root(root: &Root) -> Result<OwnedFd, Failure> {
     let target = File::open(&root.mountpoint).during(step)?;
     let overlay = overlay(root).during(step)?;
     move_mount(overlay.as_fd(), target.as_fd()).during(step)?;
-    // Opened anew, so that it is the mount's root and not the directory below.
+    // Reopen it to get the mount's root rather than the directory underneath.
     let opened = File::open(&root.mountpoint).during(step)?;
     Ok(opened.into())
 }
 
-/// Mounts everything of the launch document below `root` except the terminal, and makes the devices and links.
+/// Mounts everything in the launch document under `root` except the terminal, and creates the devices and symlinks.
 pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source>>) -> Result<(), Failure> {
-    // The modes of what is made here are as said, whatever the engine's mask was.
+    // Use the exact modes, regardless of the engine's umask.
     umask(Mode::empty());
-    // Before the mounts: they belong to the container, and not into a directory of the host.
+    // Create these before the mounts, so that they end up in the container and not in a host directory.
     mark(root, launch)?;
     let mut mounts: Vec<_> = launch.mounts.iter().zip(sources).collect();
     order_by_links(root, &mut mounts);
-    // Before the first mount, which could cover the image's files for a volume below it.
+    // Copy before the first mount, which could hide the image's files for a volume under it.
     for (mount, source) in &mounts {
         if let (MountSource::Bind { copy_up: true, .. }, Some(Source { tree, is_directory: true })) =
             (&mount.source, source)
@@ -180,9 +179,9 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
             let working_dir = &launch.process.working_dir;
             let is_read_only = mount.attributes & libc::MOUNT_ATTR_RDONLY != 0;
             if is_read_only && launch.process.make_working_dir && Path::new(working_dir).starts_with(&mount.target) {
-                // It can only come into this volume with the files of the image.
+                // The directory can only get into this volume along with the image's files.
                 root_path::open_or_make(root, working_dir, Make::Directory, Links::Follow)
-                    .during(|| format!("make the working directory {working_dir}"))?;
+                    .during(|| format!("create the working directory {working_dir}"))?;
             }
             copy_up::fill_from(root, &mount.target, tree.as_fd(), attributes_of_volumes(launch))
                 .during(|| format!("copy the image's {} into the new volume", mount.target))?;
@@ -193,11 +192,12 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
         match (&mount.source, source) {
             (MountSource::Filesystem { kind, source, options, strict_target }, _) => {
                 read_only.extend(mount_filesystem(root, mount, kind, source, options, *strict_target)?);
-                // Its files belong to whoever makes them, but its root to root of the host.
+                // Files in devpts belong to their creator, but its root directory belongs to the host's root.
                 if let Some(users) = launch.users.as_ref().filter(|_| kind == "devpts") {
                     own_mounted(root, &mount.target, users.ids)?;
                 }
-                // Its label is no option: the namespace has had it since before it was mounted. Another's is that one's matter.
+                // The label cannot be a mount option, because the IPC namespace's mqueue already exists. A shared one
+                // is labelled by its owner.
                 if let Some(label) = launch.root.label.as_ref().filter(|_| kind == "mqueue" && launch.namespaces.ipc) {
                     label_mounted(root, &mount.target, label)?;
                 }
@@ -210,7 +210,7 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
             }
             (MountSource::Bind { .. } | MountSource::OfPeer { .. } | MountSource::Image { .. }, None) => {}
         }
-        // Nodes and links belong on /dev as soon as it is there: later mounts may lie below it.
+        // Populate /dev right away, since later mounts may be under it.
         if mount.target == "/dev" && matches!(mount.source, MountSource::Filesystem { .. }) {
             make_nodes(root, launch)?;
         }
@@ -220,7 +220,7 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
     if launch.process.make_working_dir {
         let path = &launch.process.working_dir;
         root_path::open_or_make(root, path, Make::Directory, Links::Follow)
-            .during(|| format!("make the working directory {path}"))?;
+            .during(|| format!("create the working directory {path}"))?;
     }
     for tmpfs in read_only {
         mount_setattr(tmpfs.as_fd(), libc::MOUNT_ATTR_RDONLY, 0, false)
@@ -230,8 +230,8 @@ pub fn furnish(root: BorrowedFd<'_>, launch: &Launch, sources: Vec<Option<Source
     Ok(())
 }
 
-/// Moves a mount before those that it would hide because of a link in the image: `/var/run` before `/run/file`. The
-/// engine has sorted them by their names alone.
+/// Moves a mount ahead of those that it would hide because of a symlink in the image: `/var/run` before `/run/file`.
+/// The engine only sorts them by path.
 fn order_by_links<T>(root: BorrowedFd<'_>, mounts: &mut [(&Mount, T)]) {
     let is_system = |mount: &Mount| matches!(mount.source, MountSource::Filesystem { strict_target: true, .. });
     let real_path = |mount: &Mount| -> Option<PathBuf> {
@@ -247,7 +247,7 @@ fn order_by_links<T>(root: BorrowedFd<'_>, mounts: &mut [(&Mount, T)]) {
         let Some(outer) = &paths[index] else { continue };
         let is_hidden =
             |path: &Option<PathBuf>| path.as_ref().is_some_and(|path| path != outer && path.starts_with(outer));
-        // It stays behind the mounts that its own name leads through.
+        // Keep it after the mounts that its own path passes through.
         let target = Path::new(&mounts[index].0.target);
         let earliest =
             mounts[..index].iter().rposition(|(other, _)| target.starts_with(&other.target)).map_or(0, |at| at + 1);
@@ -258,26 +258,26 @@ fn order_by_links<T>(root: BorrowedFd<'_>, mounts: &mut [(&Mount, T)]) {
     }
 }
 
-/// Makes a file or directory with this mode, unless the path exists. Returns the mode that it has.
+/// Creates a file or directory with this mode unless the path exists. Returns its actual mode.
 fn ensure(root: BorrowedFd<'_>, path: &str, make: Make, mode: u32) -> io::Result<u32> {
     if let Ok(existing) = root_path::open(root, path, libc::O_PATH, Links::Follow) {
         return Ok(fstat(existing)?.st_mode & 0o7777);
     }
     root_path::open_or_make(root, path, make, Links::Follow)?;
-    // In a volume, another container could have put a link there by now.
+    // In a volume, another container could have swapped in a symlink by now.
     let kind = if make == Make::Directory { libc::O_DIRECTORY } else { 0 };
     let made = root_path::open(root, path, libc::O_RDONLY | libc::O_NOFOLLOW | kind, Links::Follow)?;
     fchmod(made, Mode::from_bits_truncate(mode))?;
     Ok(mode)
 }
 
-/// Makes the files and links that programs look for, where the image has none.
+/// Creates the marker files and symlinks that programs expect, if the image lacks them.
 pub fn mark(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
     for path in &launch.marks {
-        ensure(root, path, Make::File, 0o755).during(|| format!("make the file {path}"))?;
+        ensure(root, path, Make::File, 0o755).during(|| format!("create the file {path}"))?;
     }
     for (path, target) in &launch.links {
-        let step = || format!("make the symbolic link {path}");
+        let step = || format!("create the symlink {path}");
         let (directory, name) = split(path);
         let directory = root_path::open_or_make(root, directory, Make::Directory, Links::Follow).during(step)?;
         match nix::unistd::symlinkat(target.as_str(), directory.as_fd(), name) {
@@ -300,15 +300,14 @@ fn mount_filesystem(
     let step = || format!("mount {kind} at {}", mount.target);
     let mut options = options.to_vec();
     if kind == "tmpfs" && !strict && !options.iter().any(|(key, _)| key == "mode") {
-        // A new mount point gets the default of a tmpfs, so that the next start finds the same mode.
+        // Give a new mountpoint the tmpfs default mode, so that the next start finds the same mode.
         let mode = ensure(root, &mount.target, Make::Directory, 0o1777).during(step)?;
         options.push(("mode".to_owned(), Some(format!("{mode:o}"))));
     }
     let links = if strict { Links::Refuse } else { Links::Follow };
     let target = root_path::open_or_make(root, &mount.target, Make::Directory, links).map_err(|error| {
         if error.raw_os_error() == Some(libc::ELOOP) {
-            let reason =
-                format!("the image has a symbolic link at or above {}, which is not allowed there", mount.target);
+            let reason = format!("the image has a symlink at or above {}, which is not allowed there", mount.target);
             failure(FailureKind::Setting, step(), reason)
         } else {
             failure(FailureKind::Kernel, step(), error.to_string())
@@ -320,16 +319,16 @@ fn mount_filesystem(
     Ok((deferred != 0).then_some(tree))
 }
 
-/// Gives what is mounted at a place to root of the container.
+/// Changes the owner of a mount's root to the container's root user.
 fn own_mounted(root: BorrowedFd<'_>, target: &str, ids: IdRange) -> Result<(), Failure> {
-    let step = || format!("give {target} to the container's root");
+    let step = || format!("chown {target} to the container's root user");
     let mounted = root_path::open(root, target, libc::O_RDONLY | libc::O_DIRECTORY, Links::Refuse).during(step)?;
     nix::unistd::fchown(mounted.as_fd(), Some(ids.first.into()), Some(ids.first.into())).during(step)
 }
 
-/// Labels the root of what is mounted at a place for SELinux, where the policy lets it have a label of its own.
+/// Sets the SELinux label of a mount's root, if the policy allows it.
 fn label_mounted(root: BorrowedFd<'_>, target: &str, label: &str) -> Result<(), Failure> {
-    let step = || format!("label {target} for SELinux");
+    let step = || format!("set the SELinux label of {target}");
     let mounted = root_path::open(root, target, libc::O_RDONLY | libc::O_DIRECTORY, Links::Refuse).during(step)?;
     match syscalls::set_selinux_label(mounted.as_fd(), label) {
         Err(error) if error.raw_os_error() == Some(libc::EOPNOTSUPP) => Ok(()),
@@ -337,7 +336,7 @@ fn label_mounted(root: BorrowedFd<'_>, target: &str, label: &str) -> Result<(), 
     }
 }
 
-/// A file system of our own that is mounted nowhere yet.
+/// Creates a new file system as a detached mount.
 pub fn new_filesystem(
     kind: &str,
     source: &str,
@@ -355,7 +354,7 @@ pub fn new_filesystem(
     context.mount(attributes)
 }
 
-/// When volumes of a container take the attributes of the image's directories.
+/// When a container's volumes inherit the attributes of the image's directories.
 pub fn attributes_of_volumes(launch: &Launch) -> Attributes {
     if launch.attempt <= 1 {
         Attributes::Taken
@@ -393,18 +392,18 @@ fn mount_bind(root: BorrowedFd<'_>, mount: &Mount, source: &Source, recursive: b
     move_mount(source.tree.as_fd(), target.as_fd()).during(step)
 }
 
-/// Makes the devices in /dev, or the others.
+/// Creates either the devices in /dev or those outside it.
 fn make_devices(root: BorrowedFd<'_>, launch: &Launch, in_dev: bool) -> Result<(), Failure> {
     let mut chosen = launch.devices.iter().filter(|device| device.path.starts_with("/dev/") == in_dev);
     chosen.try_for_each(|device| {
-        devices::make(root, launch, device).during(|| format!("make the device {}", device.path))
+        devices::make(root, launch, device).during(|| format!("create the device {}", device.path))
     })
 }
 
 fn make_nodes(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
     make_devices(root, launch, true)?;
     for (path, target) in &launch.symlinks {
-        let step = || format!("make the symbolic link {path}");
+        let step = || format!("create the symlink {path}");
         let (directory, name) = split(path);
         let directory = root_path::open_or_make(root, directory, Make::Directory, Links::Refuse).during(step)?;
         nix::unistd::symlinkat(target.as_str(), directory.as_fd(), name).during(step)?;
@@ -416,10 +415,10 @@ fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("/", path))
 }
 
-/// Hides and protects paths, then the root itself.
+/// Applies the masked and read-only paths, then makes the root read-only if requested.
 pub fn protect(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
     for path in &launch.read_only_paths {
-        let step = || format!("protect {path} from writing");
+        let step = || format!("make {path} read-only");
         if let Some(target) = existing(root, path).during(step)? {
             let tree = clone_tree(Some(target.as_fd()), c"", true).during(step)?;
             mount_setattr(tree.as_fd(), libc::MOUNT_ATTR_RDONLY, 0, true).during(step)?;
@@ -427,11 +426,11 @@ pub fn protect(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
         }
     }
     if !launch.masked_paths.is_empty() {
-        // The host's own, taken before its root is left: nothing that an image brings can stand in for it. Not as a copy
-        // of its mount: before Linux 6.15 no copies are made of what is mounted nowhere.
+        // Open the host's /dev/null before pivoting, so that an image cannot substitute its own. It is not a cloned
+        // mount, because detached mounts cannot be cloned before Linux 6.15.
         let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let null = nix::fcntl::open("/dev/null", flags, Mode::empty()).during(|| "take /dev/null".to_owned())?;
-        let found = fstat(null.as_fd()).during(|| "look at /dev/null".to_owned())?;
+        let found = fstat(null.as_fd()).during(|| "inspect /dev/null".to_owned())?;
         if found.st_mode & libc::S_IFMT != libc::S_IFCHR || found.st_rdev != libc::makedev(1, 3) {
             return Err(failure(FailureKind::Kernel, "mask paths", "the host's /dev/null is not the null device"));
         }
@@ -458,7 +457,7 @@ pub fn protect(root: BorrowedFd<'_>, launch: &Launch) -> Result<(), Failure> {
     Ok(())
 }
 
-/// A path to mask or protect: all of them lie in file systems that we have mounted, where no link is followed.
+/// Opens a path to mask or protect. These are all on file systems that we mounted, so symlinks are not followed.
 fn existing(root: BorrowedFd<'_>, path: &str) -> io::Result<Option<OwnedFd>> {
     match root_path::open(root, path, libc::O_PATH, Links::Refuse) {
         Ok(found) => Ok(Some(found)),
@@ -467,13 +466,13 @@ fn existing(root: BorrowedFd<'_>, path: &str) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// A /proc of our own that nothing is mounted over, for [`write_sysctls`] and for what security modules are told. To be made
-/// before the container's user namespace is entered: there nobody may.
+/// A private procfs without overmounts, for [`write_sysctls`] and LSM attributes. Create it before entering the
+/// container's user namespace, where that is not permitted.
 pub fn own_proc() -> Result<OwnedFd, Failure> {
-    new_filesystem("proc", "proc", &[], 0).during(|| "mount a proc for settings of the kernel".to_owned())
+    new_filesystem("proc", "proc", &[], 0).during(|| "mount a procfs for kernel settings".to_owned())
 }
 
-/// Writes namespaced kernel parameters. Those of IPC objects only root of the container's user namespace may write.
+/// Writes namespaced sysctls. Only root in the container's user namespace may write the IPC ones.
 pub fn write_sysctls(proc: BorrowedFd<'_>, sysctls: &BTreeMap<String, String>) -> Result<(), Failure> {
     for (name, value) in sysctls {
         let step = || format!("set the kernel parameter {name}");
@@ -486,7 +485,7 @@ pub fn write_sysctls(proc: BorrowedFd<'_>, sysctls: &BTreeMap<String, String>) -
                 return Err(failure(FailureKind::Setting, step(), "this kernel has no such parameter"));
             }
             Err(error) if matches!(error.raw_os_error(), Some(libc::EINVAL)) => {
-                return Err(failure(FailureKind::Setting, step(), format!("the kernel does not take `{value}`")));
+                return Err(failure(FailureKind::Setting, step(), format!("the kernel rejects the value `{value}`")));
             }
             result => result.during(step)?,
         }
@@ -502,17 +501,17 @@ pub fn mount_console(root: BorrowedFd<'_>, terminal: BorrowedFd<'_>) -> Result<(
     move_mount(tree.as_fd(), target.as_fd()).during(step)
 }
 
-/// Makes `root` the root of this mount namespace and lets go of the host's.
+/// Pivots to `root` and detaches the host's root.
 pub fn enter(root: BorrowedFd<'_>) -> Result<(), Failure> {
     let step = || "change to the container's root".to_owned();
     nix::unistd::fchdir(root).during(step)?;
-    // With both the same, the old root ends up mounted on top of the new one, and is taken away at once.
+    // With identical arguments, the old root is stacked on top of the new one and can be unmounted right away.
     nix::unistd::pivot_root(".", ".").during(step)?;
     umount2(".", MntFlags::MNT_DETACH).during(step)?;
     nix::unistd::chdir("/").during(step)
 }
 
-/// Opens the multiplexer of the container's own terminals, and nothing that somebody has put in its place.
+/// Opens the container's PTY multiplexer, and checks that it was not replaced.
 pub fn open_terminal_multiplexer(root: BorrowedFd<'_>) -> Result<OwnedFd, Failure> {
     let step = || "allocate a terminal".to_owned();
     let flags = (OFlag::O_RDWR | OFlag::O_NOCTTY | OFlag::O_NONBLOCK).bits();
@@ -520,7 +519,11 @@ pub fn open_terminal_multiplexer(root: BorrowedFd<'_>) -> Result<OwnedFd, Failur
     let system = nix::sys::statfs::fstatfs(&opened).during(step)?.filesystem_type();
     let found = fstat(opened.as_fd()).during(step)?;
     if system != nix::sys::statfs::DEVPTS_SUPER_MAGIC || found.st_rdev != libc::makedev(5, 2) {
-        return Err(failure(FailureKind::Setting, step(), "/dev/pts/ptmx of the container is no terminal multiplexer"));
+        return Err(failure(
+            FailureKind::Setting,
+            step(),
+            "the container's /dev/pts/ptmx is not a terminal multiplexer",
+        ));
     }
     Ok(opened)
 }

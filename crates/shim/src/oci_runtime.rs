@@ -1,7 +1,8 @@
-//! Containers of another OCI runtime, with the common commands `create`, `start`, `exec` and `delete` (runc(8)).
+//! Runs containers through an external OCI runtime, with the standard commands `create`, `start`, `exec` and `delete`
+//! (runc(8)).
 //!
-//! The shim holds the streams and becomes the parent of the processes when the runtime exits. It mounts the root in its own mount
-//! namespace, so nothing is left after it.
+//! The shim holds the streams and adopts the processes when the runtime exits. It mounts the root in its own mount
+//! namespace, so no mounts outlive it.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -24,20 +25,20 @@ use crate::container::{self, Streams};
 use crate::failing::{During, failure};
 use crate::{mounts, process};
 
-/// A runtime's message that is longer is cut.
+/// Longer runtime messages are truncated.
 const LONGEST_MESSAGE: usize = 2000;
 
-/// A process that a runtime has made.
+/// A process created by a runtime.
 pub struct Made {
     /// In the shim's pid namespace.
     pub pid: Pid,
-    /// The controlling end of its terminal, if it has one.
+    /// The PTY master, if it has a terminal.
     pub terminal: Option<OwnedFd>,
 }
 
-/// Has a container made, up to its program.
+/// Creates a container without starting its program.
 pub fn create(launch: &Launch, runtime: &OciRuntime, streams: Streams) -> Result<Made, Failure> {
-    unshare(CloneFlags::CLONE_NEWNS).during(|| "make a mount namespace".to_owned())?;
+    unshare(CloneFlags::CLONE_NEWNS).during(|| "create a mount namespace".to_owned())?;
     mounts::follow_peers()?;
     let root = mounts::mount_root(&launch.root)?;
     mounts::mark(root.as_fd(), launch)?;
@@ -54,19 +55,19 @@ pub fn create(launch: &Launch, runtime: &OciRuntime, streams: Streams) -> Result
     invocation.make(&runtime.id, streams)
 }
 
-/// Runs the program of a container that was made.
+/// Starts the program of a created container.
 pub fn start(runtime: &OciRuntime) -> Result<(), Failure> {
     Invocation::new(runtime, "start", "start", false)?.call(&runtime.id)
 }
 
-/// Takes away what the runtime knows of a container, and what still runs of it.
+/// Deletes the runtime's state of a container and kills its remaining processes.
 pub fn delete(runtime: &OciRuntime) -> Result<(), Failure> {
     let mut invocation = Invocation::new(runtime, "delete", "delete", false)?;
     invocation.command.arg("--force");
     invocation.call(&runtime.id)
 }
 
-/// Has a further process made in a running container, whose root is `root`. `document` describes it as the specification does.
+/// Runs another process in a running container whose root is `root`. `document` is its OCI process specification.
 pub fn exec(
     runtime: &OciRuntime,
     document: &Value,
@@ -76,7 +77,7 @@ pub fn exec(
 ) -> Result<Made, Failure> {
     let mut document = document.clone();
     identify(&mut document, process, root)?;
-    // Files of its own: several may be made at once.
+    // Use unique file names, since execs may run concurrently.
     let name = format!("exec-{}", std::process::id());
     let path = runtime.directory.join(format!("{name}.json"));
     write_document(&path, &document)?;
@@ -84,12 +85,12 @@ pub fn exec(
         invocation.command.arg("--detach").arg("--process").arg(&path);
         invocation.make(&runtime.id, streams)
     });
-    // It has been read, or is of no use. Should it stay, it goes with the container's directory.
+    // The file is no longer needed. If this fails, it is removed with the container's directory.
     let _ = fs::remove_file(&path);
     made
 }
 
-/// Does what runtimes do not: stages sources, and copies what the image has where new volumes are mounted.
+/// Does what runtimes do not: stages mount sources and populates new volumes from the image.
 fn prepare_sources(root: BorrowedFd<'_>, launch: &Launch, runtime: &OciRuntime) -> Result<(), Failure> {
     for (index, mount) in launch.mounts.iter().enumerate() {
         let staged = mount.staged_source(runtime, index);
@@ -113,12 +114,12 @@ fn prepare_sources(root: BorrowedFd<'_>, launch: &Launch, runtime: &OciRuntime) 
     Ok(())
 }
 
-/// Writes who a process is into its description: runtimes know no names. A home directory comes with the user.
+/// Fills in the numeric user and groups, since runtimes do not resolve names, and the user's home directory.
 fn identify(document: &mut Value, process: &Process, root: BorrowedFd<'_>) -> Result<(), Failure> {
     let identity = process::identity(process, root)?;
     document["user"] = json!({ "uid": identity.uid, "gid": identity.gid, "additionalGids": identity.groups });
     if identity.uid != 0 {
-        // Another user than root has them effective only through the ambient set.
+        // A non-root user only gets effective capabilities through the ambient set.
         document["capabilities"]["effective"] = document["capabilities"]["ambient"].clone();
     }
     document["env"] = process::environment(process, &identity).into();
@@ -127,26 +128,26 @@ fn identify(document: &mut Value, process: &Process, root: BorrowedFd<'_>) -> Re
 
 fn write_document(path: &Path, document: &Value) -> Result<(), Failure> {
     let step = || format!("write {}", path.display());
-    // It has an environment in it.
+    // The file contains the environment, so keep it private.
     let file = OpenOptions::new().create(true).truncate(true).write(true).mode(0o600).open(path).during(step)?;
     serde_json::to_writer(io::BufWriter::new(file), document).during(step)
 }
 
-/// One call of a runtime.
+/// One invocation of a runtime.
 struct Invocation {
     command: Command,
     step: String,
     log: PathBuf,
     pid_file: PathBuf,
     console: Option<UnixListener>,
-    /// Sockets are named by it: their own paths may be longer than a socket's address can be.
+    /// Sockets are addressed through this descriptor, since their full paths may exceed the socket address limit.
     directory: File,
 }
 
 impl Invocation {
-    /// `name` is that of its files.
+    /// `name` is the base name of its files.
     fn new(runtime: &OciRuntime, verb: &str, name: &str, terminal: bool) -> Result<Self, Failure> {
-        let step = format!("have `{} {verb}` done", runtime.program.display());
+        let step = format!("run `{} {verb}`", runtime.program.display());
         let file = |ending: &str| runtime.directory.join(format!("{name}.{ending}"));
         let (log, pid_file) = (file("log"), file("pid"));
         for path in [&log, &pid_file, &file("sock")] {
@@ -169,7 +170,7 @@ impl Invocation {
         } else {
             None
         };
-        // SAFETY: between fork and execution it only calls sigaction and sigprocmask, which are safe there.
+        // SAFETY: between fork and exec the closure only calls sigaction and sigprocmask, which are async-signal-safe.
         unsafe {
             command.pre_exec(|| {
                 process::default_signals();
@@ -179,7 +180,7 @@ impl Invocation {
         Ok(Self { command, step, log, pid_file, console, directory })
     }
 
-    /// Calls it for a container, and waits.
+    /// Runs the command for a container and waits for it.
     fn call(mut self, id: &str) -> Result<(), Failure> {
         self.command.arg(id).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         self.wait()
@@ -188,21 +189,21 @@ impl Invocation {
     fn wait(&mut self) -> Result<(), Failure> {
         let step = || self.step.clone();
         let status = self.command.status().map_err(|error| {
-            let reason = format!("{error}: is it installed, and is its path in the daemon's configuration right?");
+            let reason = format!("{error}: is it installed, and is its path in the daemon's configuration correct?");
             failure(FailureKind::Setting, step(), reason)
         })?;
         if status.success() {
             return Ok(());
         }
         let message = last_message(&fs::read_to_string(&self.log).unwrap_or_default());
-        let message = message.unwrap_or_else(|| format!("it ended with {status} without a message"));
+        let message = message.unwrap_or_else(|| format!("it exited with {status} without a message"));
         Err(failure(kind(&message), step(), message))
     }
 
-    /// Calls it for a process of a container with these streams.
+    /// Runs a command that creates a container process with these streams.
     fn make(mut self, id: &str, streams: Streams) -> Result<Made, Failure> {
-        // Processes whose parent has ended come to whoever asks for them.
-        nix::sys::prctl::set_child_subreaper(true).during(|| "become the parent of the container".to_owned())?;
+        // As a subreaper, the shim adopts the process when the runtime exits.
+        nix::sys::prctl::set_child_subreaper(true).during(|| "become a subreaper for the container".to_owned())?;
         self.command.arg("--pid-file").arg(&self.pid_file).arg(id);
         self.command.stdin(streams.input.map_or_else(Stdio::null, Stdio::from));
         match streams.output {
@@ -220,16 +221,16 @@ impl Invocation {
     }
 }
 
-/// Takes the terminal that the runtime has sent: it has ended, so what it sent is there.
+/// Receives the PTY master from the runtime. The runtime has exited, so this does not block.
 fn receive_terminal(listener: &UnixListener) -> io::Result<OwnedFd> {
     listener.set_nonblocking(true)?;
     let (connection, _) = listener.accept()?;
     connection.set_nonblocking(true)?;
     let (_, terminal) = container::receive(connection.as_fd(), &mut [0; 4096])?;
-    terminal.ok_or_else(|| io::Error::other("the runtime has sent no terminal"))
+    terminal.ok_or_else(|| io::Error::other("the runtime did not send a terminal"))
 }
 
-/// The last complaint in a runtime's log, which has a JSON document in each line.
+/// The last error message in a runtime's JSON-lines log.
 fn last_message(log: &str) -> Option<String> {
     let complaint = |line: &str| -> Option<String> {
         let line: Value = serde_json::from_str(line).ok()?;
@@ -240,7 +241,7 @@ fn last_message(log: &str) -> Option<String> {
     log.lines().rev().find_map(complaint)
 }
 
-/// What a runtime's message means. The texts are runc's and crun's.
+/// Classifies a runtime's error message. The patterns match runc and crun.
 fn kind(message: &str) -> FailureKind {
     let message = message.to_ascii_lowercase();
     let is_of_program = message.contains("exec");
@@ -260,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_runtime_complains_of_is_understood() {
+    fn runtime_errors_are_classified() {
         let log = "{\"level\":\"info\",\"msg\":\"x\"}\nnoise\n{\"level\":\"error\",\"msg\":\"exec: \\\"a\\\": executable file not found in $PATH\"}\n{\"level\":\"warning\",\"msg\":\"y\"}\n";
         assert_eq!(last_message(log).unwrap(), "exec: \"a\": executable file not found in $PATH");
         assert_eq!(last_message("{\"level\":\"info\",\"msg\":\"x\"}\n"), None);

@@ -1,4 +1,4 @@
-//! References to processes of containers that stay valid if the pid is reused.
+//! References to container processes that are safe against pid reuse.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -9,30 +9,30 @@ use stack_shim::protocol::{Failure, FailureKind};
 
 use crate::failing::{During, failure};
 
-/// A process by its descriptor.
+/// Opens a pidfd for the process.
 pub fn open(peer: Peer, step: impl Fn() -> String + Copy) -> Result<OwnedFd, Failure> {
     let opened = open_process(peer.pid).during(step)?;
-    // Looked at after the descriptor was opened: it is this very process or none.
+    // Check the start time after opening the pidfd, so that it cannot refer to another process.
     if started(peer.pid).during(step)? != peer.started {
-        return Err(failure(FailureKind::Setting, step(), "it has ended"));
+        return Err(failure(FailureKind::Setting, step(), "it has exited"));
     }
     Ok(opened)
 }
 
-/// The first processes of the other containers whose namespaces a container joins. They are opened before the
-/// container's own process is born: in another pid namespace their pids mean something else.
+/// The first processes of the containers whose namespaces are joined. They are opened before cloning, because their
+/// pids differ in another pid namespace.
 #[derive(Default)]
 pub struct Peers(Vec<(Peer, OwnedFd)>);
 
 impl Peers {
-    /// Opens all of them.
+    /// Opens a pidfd for each peer.
     pub fn open(joined: &Joined) -> Result<Self, Failure> {
         let all = [joined.pid, joined.network, joined.ipc].into_iter().flatten();
         let opened = all.map(|peer| Ok((peer, open(peer, || "find the other container".to_owned())?)));
         opened.collect::<Result<_, _>>().map(Self)
     }
 
-    /// One of them.
+    /// The pidfd of a peer.
     pub fn get(&self, peer: Peer) -> Result<BorrowedFd<'_>, Failure> {
         let found = self.0.iter().find(|(other, _)| *other == peer).map(|(_, process)| process.as_fd());
         found.ok_or_else(|| {
@@ -47,17 +47,17 @@ impl Peers {
     }
 }
 
-/// Children and threads are of the shim's own pid namespace again. The kernel makes no threads otherwise.
+/// Restores the shim's own pid namespace for new children. Otherwise the kernel refuses to create threads.
 pub fn leave_pid_namespace() -> Result<(), Failure> {
-    let step = || "stay in the host's pid namespace".to_owned();
+    let step = || "return to the host's pid namespace".to_owned();
     let own = std::fs::File::open("/proc/self/ns/pid").during(step)?;
     setns(own, CloneFlags::CLONE_NEWPID).during(step)
 }
 
-/// When a process was started, field 22 of its /proc/PID/stat (proc(5)).
+/// A process's start time: field 22 of /proc/PID/stat (proc(5)).
 fn started(pid: i32) -> io::Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
-    // The second field is in parentheses and may hold anything, so count from its end.
+    // The second field is in parentheses and may contain anything, so count from its end.
     let rest = text.rsplit_once(')').map_or("", |(_, rest)| rest);
     rest.split_whitespace()
         .nth(19)
@@ -65,7 +65,7 @@ fn started(pid: i32) -> io::Result<u64> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unknown format"))
 }
 
-/// A descriptor of a process.
+/// Opens a pidfd.
 pub fn open_process(pid: i32) -> io::Result<OwnedFd> {
     // SAFETY: no pointers.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
@@ -73,6 +73,6 @@ pub fn open_process(pid: i32) -> io::Result<OwnedFd> {
         return Err(io::Error::last_os_error());
     }
     let fd = RawFd::try_from(fd).map_err(io::Error::other)?;
-    // SAFETY: the kernel has just made this descriptor for us.
+    // SAFETY: the kernel just created this descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }

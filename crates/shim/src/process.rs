@@ -1,4 +1,4 @@
-//! The last steps before the program of a container: user, privileges, execution.
+//! The last steps of starting a container's program: switch user, drop privileges, exec.
 
 use std::ffi::CString;
 use std::fs;
@@ -17,7 +17,7 @@ use crate::failing::{During, failing, failure};
 use crate::labelling::{self, LabelMoment, Labeller};
 use crate::syscalls;
 
-/// A process that is ready but for the things that only its own thread can give up.
+/// A process that is fully prepared except for dropping its privileges.
 pub struct Prepared {
     identity: Identity,
     environment: Vec<CString>,
@@ -29,40 +29,46 @@ pub struct Prepared {
     known_capabilities: u64,
 }
 
-/// Reads the filter, which lies on the host. To be called before the host's root is left.
+/// Reads the seccomp filter from the host. Call it before pivoting away from the host's root.
 pub fn read_filter(process: &Process) -> Result<Option<Vec<u8>>, Failure> {
     process.seccomp.as_ref().map(fs::read).transpose().during(|| "read the compiled seccomp filter".to_owned())
 }
 
-/// Resource limits and the OOM score, while we still may set them.
+/// Sets the resource limits and the OOM score while we still have the privileges.
 pub fn set_limits(process: &Process) -> Result<(), Failure> {
     if let Some(score) = process.oom_score_adj {
         fs::write("/proc/self/oom_score_adj", score.to_string())
             .during(|| format!("set the OOM score adjustment to {score}"))?;
     } else {
-        // The daemon's own protection is not the containers'. Where it may not be given up, it is kept.
+        // Containers must not inherit the daemon's OOM protection. Best effort.
         let _ = fs::write("/proc/self/oom_score_adj", "0");
     }
     for limit in &process.limits {
         syscalls::set_limit(limit.resource, limit.soft, limit.hard).map_err(|error| {
             let reason = if error.raw_os_error() == Some(libc::EPERM) {
-                "the engine lacks CAP_SYS_RESOURCE, so no limit can be raised above its own: lower it or give the engine that capability".to_owned()
+                "the engine lacks CAP_SYS_RESOURCE, so it cannot raise a limit above its own: lower the limit or \
+                 give the engine that capability"
+                    .to_owned()
             } else {
                 error.to_string()
             };
-            failure(FailureKind::Setting, format!("set the limit {} to {}:{}", limit.name, limit.soft, limit.hard), reason)
+            failure(
+                FailureKind::Setting,
+                format!("set the limit {} to {}:{}", limit.name, limit.soft, limit.hard),
+                reason,
+            )
         })?;
     }
     Ok(())
 }
 
-/// Who a process is, by the files in the root of its container.
+/// Resolves a process's user and groups from the files in its container's root.
 pub fn identity(process: &Process, root: BorrowedFd<'_>) -> Result<Identity, Failure> {
     accounts::look_up(&process.user, &process.groups, root)
         .map_err(|reason| failure(FailureKind::UnknownUser, "find the user", reason))
 }
 
-/// The variables of a process, with the user's home directory for a `HOME` that is missing or empty.
+/// A process's environment. A missing or empty `HOME` is set to the user's home directory.
 pub fn environment(process: &Process, identity: &Identity) -> Vec<String> {
     let mut environment: Vec<String> = process.environment.iter().filter(|entry| *entry != "HOME=").cloned().collect();
     if !environment.iter().any(|entry| entry.starts_with("HOME=")) {
@@ -71,8 +77,8 @@ pub fn environment(process: &Process, identity: &Identity) -> Vec<String> {
     environment
 }
 
-/// Looks up what the image says about the process. To be called in the container's root. `moment`: when it gets its SELinux
-/// label. `proc`: where security modules are told ([`mounts::own_proc`](crate::mounts::own_proc)).
+/// Resolves the process's settings against the image. Call it inside the container's root. `moment` is when it gets its
+/// SELinux label; `proc` is the procfs for LSM attributes ([`mounts::own_proc`](crate::mounts::own_proc)).
 pub fn prepare(
     process: &Process,
     filter: Option<Vec<u8>>,
@@ -103,14 +109,14 @@ pub fn prepare(
     })
 }
 
-/// Gives up everything that the process shall not have.
+/// Switches to the process's user and drops all privileges that it must not have.
 pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Failure> {
     let step = |what: &str| {
         let what = what.to_owned();
         move || what
     };
-    syscalls::forbid_dumping().during(step("forbid dumping"))?;
-    // While the filter and the user cannot be in its way.
+    syscalls::forbid_dumping().during(step("make the process non-dumpable"))?;
+    // Do this before the seccomp filter and the user switch can prevent it.
     if let (Some(confinement), Some(confiner)) = (&process.confinement, prepared.confiner.take()) {
         confiner.apply(confinement)?;
     }
@@ -118,7 +124,7 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
         labeller.announce()?;
     }
     let filter = prepared.filter.as_ref();
-    // Loading a filter needs CAP_SYS_ADMIN or no_new_privs: with the former it comes before the capabilities go.
+    // Loading a filter needs CAP_SYS_ADMIN or no_new_privs. Without the latter, load it before dropping capabilities.
     if let Some(filter) = filter.filter(|_| !process.no_new_privileges) {
         syscalls::load_seccomp(filter).during(step("load the seccomp filter"))?;
     }
@@ -126,14 +132,15 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
     let allowed = process.capabilities.permitted & have;
     syscalls::limit_bounding_set(process.capabilities.bounding, prepared.known_capabilities)
         .during(step("limit the capabilities"))?;
-    // As root first, for a directory that the user cannot reach. As the user later, for NFS with root squashing.
+    // Try as root first, for a directory that the user cannot reach, and later as the user, for NFS with root
+    // squashing.
     let change_directory = || nix::unistd::chdir(process.working_dir.as_str());
     let changed_as_root = change_directory();
     own_standard_streams(prepared.identity.uid);
     syscalls::keep_capabilities().during(step("keep the capabilities"))?;
     let identity = &prepared.identity;
     syscalls::set_user(identity.uid, identity.gid, &identity.groups).map_err(|error| {
-        let step = format!("become user {} and group {}", identity.uid, identity.gid);
+        let step = format!("switch to user {} and group {}", identity.uid, identity.gid);
         match error.raw_os_error() {
             Some(libc::EINVAL) => failure(
                 FailureKind::Setting,
@@ -145,8 +152,8 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
         }
     })?;
     let ambient = process.capabilities.ambient & allowed;
-    // Another user than root has them effective only through the ambient set; what is permitted to it otherwise it
-    // loses when the program is executed.
+    // A non-root user only gets effective capabilities through the ambient set; it loses the other permitted ones on
+    // exec.
     let effective = if identity.uid == 0 { allowed } else { ambient };
     credentials::set_capabilities(effective, allowed, ambient).during(step("set the capabilities"))?;
     syscalls::raise_ambient(ambient).during(step("set the ambient capabilities"))?;
@@ -158,7 +165,7 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
         };
         failure(kind, format!("change to the working directory {}", process.working_dir), error.desc())
     })?;
-    // A directory outside the root, reached through a descriptor that somebody left open, has no path here.
+    // A directory outside the root, reached through a leaked file descriptor, has no absolute path here.
     match nix::unistd::getcwd() {
         Ok(path) if path.is_absolute() => {}
         _ => {
@@ -169,7 +176,7 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
             ));
         }
     }
-    syscalls::die_with_parent().during(step("tie the process to its parent"))?;
+    syscalls::die_with_parent().during(step("set the parent-death signal"))?;
     if process.no_new_privileges {
         syscalls::set_no_new_privileges().during(step("set no_new_privs"))?;
         if let Some(filter) = filter {
@@ -179,34 +186,33 @@ pub fn become_user(process: &Process, prepared: &mut Prepared) -> Result<(), Fai
     Ok(())
 }
 
-/// Takes on the SELinux label of a process that stays what it is. Nothing may be left to do then that a container's process
-/// may not do.
+/// Switches the SELinux label of a process that does not exec. Afterwards it can only do what a container process may.
 pub fn take_label(prepared: &mut Prepared) -> Result<(), Failure> {
     prepared.labeller.as_mut().map_or(Ok(()), Labeller::take)
 }
 
-/// Lets the user open its own streams again by /dev/stdout and the like, which a pipe of root's would refuse.
+/// Chowns the standard streams so that the user can reopen them through /dev/stdout and similar paths.
 fn own_standard_streams(uid: u32) {
     for fd in [nix::libc::STDIN_FILENO, nix::libc::STDOUT_FILENO, nix::libc::STDERR_FILENO] {
         // SAFETY: the three standard descriptors are open for as long as the process lives.
         let stream = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
-        // Pipes, and the ends of terminals (their major numbers are 136 to 143).
+        // Only pipes and PTY slaves (major numbers 136 to 143).
         let is_own = nix::sys::stat::fstat(stream).is_ok_and(|found| match found.st_mode & libc::S_IFMT {
             libc::S_IFIFO => true,
             libc::S_IFCHR => (136..=143).contains(&libc::major(found.st_rdev)),
             _ => false,
         });
         if is_own {
-            // A stream that cannot be given away still works as it is.
+            // Best effort: the open stream works without the chown.
             let _ = nix::unistd::fchown(stream, Some(uid.into()), None);
         }
     }
 }
 
-/// Signals as a new program expects them: none blocked, none ignored.
+/// Unblocks all signals and resets their dispositions, as a new program expects.
 pub fn default_signals() {
-    // The kernel's `struct sigaction` for SIG_DFL. Not through the C library: it refuses its own signals 32 and 33, which
-    // its posix_spawn leaves ignored.
+    // The kernel's `struct sigaction` for SIG_DFL. This bypasses libc, which rejects its internal signals 32 and 33
+    // although its posix_spawn leaves them ignored.
     let default = [0_u64; 4];
     for signal in 1..=64 {
         // SAFETY: the default disposition runs no code of ours, and `default` outlives the call. It fails only for
@@ -217,14 +223,14 @@ pub fn default_signals() {
     let _ = SigSet::empty().thread_set_mask();
 }
 
-/// Executes the program. Returns only when that is not possible.
+/// Executes the program. Returns only on failure.
 pub fn execute(prepared: &Prepared) -> Failure {
     let Some(name) = prepared.arguments.first() else {
         return failure(FailureKind::Setting, "run the command", "neither the image nor the service has a command");
     };
     let shown = name.to_string_lossy().into_owned();
     if let Err(error) = syscalls::close_on_exec_from(3) {
-        return failure(FailureKind::Kernel, "close descriptors", error.to_string());
+        return failure(FailureKind::Kernel, "close file descriptors", error.to_string());
     }
     let mut refusal = Errno::ENOENT;
     if shown.contains('/') {
@@ -234,28 +240,28 @@ pub fn execute(prepared: &Prepared) -> Failure {
             let Ok(path) = mount_calls::c_string(format!("{directory}/{shown}")) else { continue };
             match run(&path, prepared) {
                 Errno::ENOENT | Errno::ENOTDIR => {}
-                // Another directory may have one that can be run; if none has, this is what is said.
+                // A later directory may have a usable program. If none does, report this error.
                 error => refusal = error,
             }
         }
     }
-    // The words of runc, by which clients and people tell what is wrong.
+    // Use runc's wording, which clients and users recognize.
     let step = format!("exec: \"{shown}\"");
     match refusal {
         Errno::ENOENT if shown.contains('/') => failure(
             FailureKind::CommandNotFound,
             step,
-            "no such file or directory in the container, or the interpreter that it names is missing",
+            "no such file or directory in the container, or its interpreter is missing",
         ),
         Errno::ENOENT => failure(FailureKind::CommandNotFound, step, "executable file not found in $PATH"),
-        Errno::ENOTDIR => failure(FailureKind::CommandNotFound, step, "a part of its path is no directory"),
+        Errno::ENOTDIR => failure(FailureKind::CommandNotFound, step, "a component of its path is not a directory"),
         Errno::EACCES | Errno::EPERM => {
             failure(FailureKind::CommandNotExecutable, step, "permission denied: is it an executable file?")
         }
         Errno::ENOEXEC => failure(
             FailureKind::CommandNotExecutable,
             step,
-            "exec format error: it is made for another kind of processor, or a script without `#!`",
+            "exec format error: it is built for another architecture, or is a script without `#!`",
         ),
         Errno::E2BIG => {
             failure(FailureKind::Setting, step, "the arguments and the environment are too long for the kernel")

@@ -1,4 +1,5 @@
-//! The protocol of a shim's socket: frames of a 4-byte length (big endian) and JSON. One answer for each request, in order.
+//! The protocol of a shim's socket: frames of a 4-byte big-endian length followed by JSON. Each request gets one
+//! response, in order.
 
 use std::io::{self, Read, Write};
 use std::path::PathBuf;
@@ -8,119 +9,110 @@ use serde::{Deserialize, Serialize};
 
 use crate::launch::{Cgroups, IdRange, Namespaces, OciRuntime, Process};
 
-/// No frame is longer; a longer one is an error of the other side. An exec's environment is the largest part of any.
+/// Maximum frame size; a longer frame is a protocol error. The largest payload is an exec's environment.
 pub const LONGEST_FRAME: usize = 4 * 1024 * 1024;
 
-/// What the engine asks.
+/// A request from the engine.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Request {
-    /// How are things? Answered by [`Response::State`].
+    /// Query the state. Answered by [`Response::State`].
     Describe,
     /// The network is ready: run the first process. Answered by [`Response::State`] or [`Response::Failed`].
     Start,
     /// Send a signal to the first process. Answered by [`Response::Done`] or [`Response::NotRunning`].
-    Signal {
-        /// Its number.
-        number: i32,
-    },
-    /// Answered by [`Response::State`] when the container has ended, after its exit record is in the file system.
+    Signal { number: i32 },
+    /// Answered by [`Response::State`] once the container has exited and its exit record is written.
     Wait,
-    /// Receive the output from now on, and send input. Answered by [`Response::Attached`]; after that the connection
-    /// carries [`crate::stream`] alone.
+    /// Receive output from now on, and send input. Answered by [`Response::Attached`]; afterwards the connection only
+    /// carries [`crate::stream`] packets.
     Attach(Attach),
-    /// The same for the output of a command: the command waits for this connection as long as it is open, and loses no output.
+    /// Like `Attach`, for an exec: the process blocks on this connection while it is open, so no output is lost.
     AttachPatiently(Attach),
-    /// Say how large the terminal is. Answered by [`Response::Done`], or [`Response::BadRequest`] where there is none.
+    /// Set the terminal size. Answered by [`Response::Done`], or [`Response::BadRequest`] if there is no terminal.
     Resize(TerminalSize),
-    /// Hold the descriptors that come with this frame, in place of those held before, so that they outlive the engine.
+    /// Hold the file descriptors sent with this frame, replacing any previous ones, so that they outlive the engine.
     /// Answered by [`Response::Done`].
     Keep,
-    /// Answered by [`Response::Kept`], with copies of the descriptors that are held.
+    /// Answered by [`Response::Kept`], with duplicates of the held file descriptors.
     Kept,
 }
 
-/// No frame comes with more descriptors.
+/// Maximum file descriptors per frame.
 pub const MOST_DESCRIPTORS: usize = 4;
 
-/// Which streams a connection is for.
+/// The streams that a connection attaches to.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attach {
-    /// Standard input is sent.
+    /// Send stdin.
     pub input: bool,
-    /// Standard output is received; with a terminal everything is.
+    /// Receive stdout, or all output with a terminal.
     pub output: bool,
-    /// Standard error is received.
+    /// Receive stderr.
     pub error: bool,
-    /// Begin with the line that is under way, which the log does not have yet.
+    /// Start with the current partial line, which is not in the log yet.
     pub replay: bool,
 }
 
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TerminalSize {
-    /// Lines.
     pub rows: u16,
-    /// Characters in a line.
     pub columns: u16,
 }
 
-/// What the shim answers.
+/// A response from the shim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Response {
-    /// How things are.
     State(State),
-    /// Done as asked.
+    /// The request succeeded.
     Done,
-    /// From here on there is only [`crate::stream`].
+    /// From here on, the connection only carries [`crate::stream`] packets.
     Attached {
-        /// What is in the log until then was not sent. Nanoseconds since the Unix epoch.
+        /// Output logged before this time is not sent. Nanoseconds since the Unix epoch.
         at: u64,
     },
-    /// The descriptors that come with this frame are those of [`Request::Keep`], in their order.
+    /// This frame carries the file descriptors from [`Request::Keep`], in order.
     Kept {
-        /// Their number.
         count: usize,
     },
-    /// There is no process to do it to.
+    /// The process is not running.
     NotRunning,
-    /// The container could not be made or started.
+    /// The container could not be created or started.
     Failed(Failure),
-    /// The request was not understood.
+    /// The request is invalid.
     BadRequest {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
-/// Where a container is in its life.
+/// A container's lifecycle state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum State {
-    /// Everything is in place, and the first process waits for [`Request::Start`].
+    /// Setup is complete, and the first process is waiting for [`Request::Start`].
     Created {
         /// In the shim's pid namespace.
         pid: i32,
     },
-    /// The program runs.
     Running {
         /// In the shim's pid namespace.
         pid: i32,
         /// Nanoseconds since the Unix epoch.
         started_at: u64,
     },
-    /// It has ended.
     Exited(ExitRecord),
 }
 
-/// How a container ended. Also the exit file, as JSON.
+/// How a container exited. Also the JSON format of the exit file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitRecord {
-    /// Which start this was.
+    /// The container's start count.
     pub attempt: u64,
-    /// The exit code, or 128 and the signal's number.
+    /// The exit code, or 128 plus the signal number.
     pub code: i32,
-    /// The signal that ended it.
+    /// The signal that killed it.
     pub signal: Option<i32>,
-    /// The kernel killed one of its processes for want of memory.
+    /// One of its processes was OOM-killed.
     pub oom: bool,
     /// Nanoseconds since the Unix epoch; `None` when the program was never run.
     pub started_at: Option<u64>,
@@ -133,41 +125,40 @@ pub struct ExitRecord {
     pub log_bytes_lost: u64,
 }
 
-/// Why something could not be started.
+/// A failure to start a container or process.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{step}: {reason}")]
 pub struct Failure {
-    /// What was being done, naming the thing: `mount /data on /srv/data`.
+    /// The failed operation: `mount /data on /srv/data`.
     pub step: String,
-    /// What went wrong, and where it helps the remedy.
+    /// The cause, and a remedy if there is one.
     pub reason: String,
-    /// What that means.
     pub kind: FailureKind,
 }
 
-/// What a failure means for whoever asked.
+/// The category of a failure, for the caller.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FailureKind {
     /// There is no such program in the container.
     CommandNotFound,
-    /// The program is there but cannot be run: permission, format, a directory.
+    /// The program exists but is not executable: wrong permissions, wrong format, or a directory.
     CommandNotExecutable,
-    /// The container has no such directory for the process to start in.
+    /// The working directory does not exist in the container.
     WorkingDirectoryMissing,
     /// The container has no such user or group.
     UnknownUser,
-    /// The source of a mount is not there.
+    /// The source of a mount does not exist.
     MountSourceMissing,
-    /// The container's own settings cannot be met by this image or kernel.
+    /// The image or kernel cannot satisfy the container's settings.
     Setting,
-    /// The host is out of something: space, memory, processes.
+    /// The host is out of disk space, memory or processes.
     HostExhausted,
-    /// Anything else that the kernel refused.
+    /// Any other kernel error.
     Kernel,
 }
 
 impl FailureKind {
-    /// The exit code that Docker gives such a container.
+    /// The exit code that Docker reports for this failure.
     #[must_use]
     pub const fn exit_code(self) -> i32 {
         match self {
@@ -178,76 +169,71 @@ impl FailureKind {
     }
 }
 
-/// What the engine sends to `stack-shim exec` on its standard input, a socket.
+/// The request that the engine sends to `stack-shim exec` on its stdin, a socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecRequest {
     /// The container's first process.
     pub pid: i32,
-    /// When that process was started, field 22 of /proc/PID/stat: the pid of another process is refused.
+    /// That process's start time (field 22 of /proc/PID/stat), which detects pid reuse.
     pub pid_started: u64,
-    /// Which of its namespaces are to be entered beside the mount namespace.
+    /// The namespaces to enter in addition to the mount namespace.
     pub namespaces: Namespaces,
-    /// The ids of the container's user namespace, which is entered, too; `None`: it is the host's.
+    /// The ids of the container's user namespace, which is also entered. `None`: the host's.
     #[serde(default)]
     pub users: Option<IdRange>,
-    /// The groups that the process joins.
+    /// The cgroups that the process joins.
     pub cgroups: Cgroups,
-    /// What to run.
     pub process: Process,
-    /// Standard input is a pipe that the helper holds open, not `/dev/null`.
+    /// Stdin is a pipe that the helper holds open, instead of `/dev/null`.
     #[serde(default)]
     pub stdin_open: bool,
-    /// Of the terminal at the start, if there is one.
+    /// The initial size, if there is a terminal.
     #[serde(default)]
     pub terminal_size: Option<TerminalSize>,
-    /// The container was made by another program, which makes this process too.
+    /// The external runtime that created the container, and that also creates this process.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runtime: Option<OciExec>,
 }
 
-/// A further process, made by another runtime.
+/// An exec through an external runtime.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OciExec {
-    /// The runtime.
     pub runtime: OciRuntime,
-    /// The process as the OCI runtime specification describes it, but for its user.
+    /// The OCI process specification, without the user.
     pub process: serde_json::Value,
 }
 
-/// What lies in the directory of `stack-shim exec DIRECTORY`, a process that outlives the engine's. Its helper speaks the
-/// protocol of a container's shim on its socket.
+/// The launch document of `stack-shim exec DIRECTORY`, for a process that outlives the engine. The helper speaks the
+/// shim protocol on its socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecLaunch {
-    /// What to run, at [`Request::Start`].
+    /// The process to run on [`Request::Start`].
     pub request: ExecRequest,
     /// Where the exit record is written. Absolute.
     pub exit_file: PathBuf,
 }
 
-/// The name of [`ExecLaunch`] in its directory.
+/// The file name of the [`ExecLaunch`] document.
 pub const EXEC_FILE: &str = "exec.json";
 
-/// What `stack-shim exec` answers, first `Started` or `Failed`, then `Exited`.
+/// A response from `stack-shim exec`: first `Started` or `Failed`, then `Exited`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ExecResponse {
-    /// The program runs.
     Started {
         /// In the engine's pid namespace.
         pid: i32,
     },
-    /// It could not be run.
     Failed(Failure),
-    /// It has ended.
     Exited {
-        /// The exit code, or 128 and the signal's number.
+        /// The exit code, or 128 plus the signal number.
         code: i32,
     },
 }
 
-/// A frame ready to be written.
+/// Encodes a frame.
 ///
 /// # Errors
-/// When the value is longer than [`LONGEST_FRAME`] or cannot be JSON.
+/// Fails if the value cannot be serialized or exceeds [`LONGEST_FRAME`].
 pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut frame = vec![0; 4];
     serde_json::to_writer(&mut frame, value)?;
@@ -260,10 +246,10 @@ pub fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     Ok(frame)
 }
 
-/// The length that a frame's first four bytes announce.
+/// Parses a frame's length prefix.
 ///
 /// # Errors
-/// When it is more than [`LONGEST_FRAME`].
+/// Fails if the length exceeds [`LONGEST_FRAME`].
 pub fn announced_length(prefix: [u8; 4]) -> io::Result<usize> {
     let length = usize::try_from(u32::from_be_bytes(prefix)).unwrap_or(usize::MAX);
     if length > LONGEST_FRAME {
@@ -272,10 +258,10 @@ pub fn announced_length(prefix: [u8; 4]) -> io::Result<usize> {
     Ok(length)
 }
 
-/// Reads one frame; `None` when the other side has closed.
+/// Reads one frame. Returns `None` if the peer closed the connection.
 ///
 /// # Errors
-/// When reading fails, the frame is cut short, too long, or no such value.
+/// Fails on an I/O error, or if the frame is truncated, too long or invalid.
 pub fn read_frame<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<Option<T>> {
     let mut prefix = [0; 4];
     let mut have = 0;
@@ -294,9 +280,6 @@ pub fn read_frame<T: DeserializeOwned>(from: &mut impl Read) -> io::Result<Optio
 }
 
 /// Writes one frame.
-///
-/// # Errors
-/// When encoding or writing fails.
 pub fn write_frame<T: Serialize>(to: &mut impl Write, value: &T) -> io::Result<()> {
     to.write_all(&encode(value)?)
 }
@@ -309,7 +292,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(reason in ".{0,200}") {
+        fn frames_round_trip(reason in ".{0,200}") {
             let value = Response::BadRequest { reason };
             let mut bytes = Vec::new();
             write_frame(&mut bytes, &value).unwrap();
@@ -317,13 +300,13 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..64)) {
             let _ = read_frame::<Request>(&mut bytes.as_slice());
         }
     }
 
     #[test]
-    fn a_closed_connection_is_no_error_but_a_cut_frame_is() {
+    fn closed_connection_is_not_an_error_but_a_truncated_frame_is() {
         assert!(read_frame::<Request>(&mut [].as_slice()).unwrap().is_none());
         let frame = encode(&Request::Wait).unwrap();
         for length in 1..frame.len() {
@@ -332,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn an_announced_length_beyond_the_limit_is_refused_before_memory_is_taken() {
+    fn oversized_length_is_rejected_before_allocating() {
         assert!(read_frame::<Request>(&mut [0xff; 8].as_slice()).is_err());
     }
 }

@@ -1,4 +1,4 @@
-//! Resolves paths below a container's root. No symbolic link and no `..` leads outside.
+//! Resolves paths under a container's root. Neither symlinks nor `..` can escape it.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -8,12 +8,12 @@ use nix::sys::stat::{Mode, mkdirat};
 
 use crate::mount_calls::{c_string, openat2};
 
-/// How symbolic links on the way are treated.
+/// How to treat symlinks in the path.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Links {
-    /// Followed within the root.
+    /// Follow them within the root.
     Follow,
-    /// Refused: the path is one that only we may have made.
+    /// Reject them, for paths that only the shim should have created.
     Refuse,
 }
 
@@ -28,23 +28,22 @@ impl Links {
     }
 }
 
-/// What to make where nothing is.
+/// What to create if the path is missing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Make {
-    /// A directory.
     Directory,
     /// An empty file.
     File,
 }
 
-/// Opens `path` below `root`, with `O_PATH` unless other flags are given.
+/// Opens `path` under `root`, with `O_PATH` unless other flags are given.
 pub fn open(root: BorrowedFd<'_>, path: &str, flags: i32, links: Links) -> io::Result<OwnedFd> {
     let relative = path.trim_start_matches('/');
     let relative = if relative.is_empty() { "." } else { relative };
     openat2(root, &c_string(relative)?, flags, links.resolve())
 }
 
-/// Opens `path` below `root` with `O_PATH`, making what is missing of it: directories, and at its end what `make` says.
+/// Opens `path` under `root` with `O_PATH`, creating missing parent directories and a final component of type `make`.
 pub fn open_or_make(root: BorrowedFd<'_>, path: &str, make: Make, links: Links) -> io::Result<OwnedFd> {
     match open(root, path, libc::O_PATH, links) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -55,7 +54,7 @@ pub fn open_or_make(root: BorrowedFd<'_>, path: &str, make: Make, links: Links) 
         .filter_map(|component| match component {
             Component::Normal(name) => name.to_str(),
             Component::RootDir | Component::CurDir | Component::Prefix(_) => None,
-            // Refused below by the kernel's own rule: `..` of the root is the root.
+            // The kernel keeps this inside: `..` of the root is the root.
             Component::ParentDir => Some(".."),
         })
         .collect();
@@ -64,7 +63,7 @@ pub fn open_or_make(root: BorrowedFd<'_>, path: &str, make: Make, links: Links) 
     for (index, name) in names.iter().enumerate() {
         reached.push('/');
         reached.push_str(name);
-        // Resolved from the root each time, so that an absolute link on the way stays inside.
+        // Resolve from the root each time, so that absolute symlinks stay inside.
         at = match open(root, &reached, libc::O_PATH, links) {
             Ok(next) => next,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
@@ -93,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_and_parents_stay_inside() {
+    fn symlinks_and_parent_components_cannot_escape() {
         let outside = tempfile::tempdir().unwrap();
         let root = outside.path().join("root");
         fs::create_dir_all(root.join("etc")).unwrap();
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_planted_link_is_refused_where_only_we_may_have_made_the_path() {
+    fn planted_symlink_is_rejected_in_strict_mode() {
         let root = tempfile::tempdir().unwrap();
         symlink("/tmp", root.path().join("proc")).unwrap();
         let fd = File::open(root.path()).unwrap();
@@ -118,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dangling_link_is_not_followed_when_something_is_made() {
+    fn dangling_symlink_is_not_followed_on_create() {
         let root = tempfile::tempdir().unwrap();
         symlink("/nowhere", root.path().join("file")).unwrap();
         let fd = File::open(root.path()).unwrap();

@@ -23,7 +23,7 @@ use crate::supervisor::{Held, Program, Recorded, Supervisor, now, write_record};
 use crate::users::Founder;
 use crate::{oci_runtime, syscalls};
 
-/// Signals that a shim takes by descriptor, or not at all.
+/// The signals that a shim handles through a signalfd or ignores.
 pub fn blocked_signals() -> SigSet {
     let mut blocked = SigSet::empty();
     for signal in [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP] {
@@ -35,7 +35,7 @@ pub fn blocked_signals() -> SigSet {
 /// Runs one container, whose launch document is in `directory`. `listener` is the socket that the engine connects to.
 pub fn run(directory: &Path, listener: OwnedFd) -> io::Result<()> {
     let launch: Launch = serde_json::from_slice(&fs::read(directory.join(LAUNCH_FILE))?)?;
-    // A session of its own: no terminal and no process group of the engine's reaches it. It fails only for a leader.
+    // A new session detaches from the engine's terminal and process group. Only fails for a process group leader.
     let _ = nix::unistd::setsid();
     syscalls::set_name(c"stack-shim");
     syscalls::forbid_dumping()?;
@@ -58,7 +58,7 @@ pub fn run(directory: &Path, listener: OwnedFd) -> io::Result<()> {
         Err((failure, pid)) => {
             forget(launch.runtime.as_ref());
             if let Some(pid) = pid {
-                // Whatever it was doing, it is of no use; a refusal means that it is gone already.
+                // The process is useless now. An error means that it already exited.
                 let _ = nix::sys::signal::kill(pid, Signal::SIGKILL);
                 let _ = waitpid(pid, None);
             }
@@ -81,21 +81,21 @@ fn failed_record(attempt: u64, failure: Failure) -> ExitRecord {
     }
 }
 
-/// Has another runtime forget a container that has ended.
+/// Deletes an exited container from its external runtime.
 fn forget(runtime: Option<&OciRuntime>) {
     if let Some(runtime) = runtime
         && let Err(failure) = oci_runtime::delete(runtime)
     {
-        // What it knew is in the container's run directory, and goes with that.
+        // The runtime's state is in the container's run directory and is removed with it.
         let _ = writeln!(io::stderr(), "stack-shim: {failure}");
     }
 }
 
-/// A container whose first process waits for its start.
+/// A container whose first process is waiting to start.
 enum Waiting {
-    /// At the other end of this socket.
+    /// It waits on the other end of this socket.
     Here(Option<OwnedFd>),
-    /// For a word of the runtime that has made it.
+    /// It waits for the `start` command of the runtime that created it.
     For(OciRuntime),
 }
 
@@ -121,7 +121,7 @@ impl Program for Waiting {
     }
 }
 
-/// A socket for what a process says of itself before its program runs.
+/// A socket pair for a process's status messages before exec.
 pub fn told_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(nix::sys::socket::socketpair(
         nix::sys::socket::AddressFamily::Unix,
@@ -131,7 +131,7 @@ pub fn told_pair() -> io::Result<(OwnedFd, OwnedFd)> {
     )?)
 }
 
-/// The pipes of a process without a terminal: its ends and ours.
+/// Creates the pipes of a process without a terminal. Returns its ends and the shim's.
 pub fn pipes(input: bool, output: bool) -> io::Result<(Streams, Held)> {
     let mut held = Held::default();
     let mut streams = Streams { input: None, output: None };
@@ -149,7 +149,7 @@ pub fn pipes(input: bool, output: bool) -> io::Result<(Streams, Held)> {
     Ok((streams, held))
 }
 
-/// Has another runtime make the container.
+/// Creates the container through an external runtime.
 fn make_by(launch: &Launch, runtime: &OciRuntime) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)> {
     let step = || "start the container's first process".to_owned();
     let unborn = |failure: Failure| (failure, None);
@@ -179,9 +179,9 @@ fn make(launch: &Launch) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)>
         .as_ref()
         .map(File::open)
         .transpose()
-        .during(|| "open the control group".to_owned())
+        .during(|| "open the cgroup".to_owned())
         .map_err(unborn)?;
-    // The shim stays where it is: only its children are in the other container's.
+    // The shim stays in its own pid namespace; only its children join the other container's.
     let peers = Peers::open(&launch.joined).map_err(unborn)?;
     let founder = launch
         .users
@@ -192,7 +192,7 @@ fn make(launch: &Launch) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)>
     peers.join(launch.joined.pid, CloneFlags::CLONE_NEWPID, "pid").map_err(unborn)?;
     let mut made = launch.namespaces;
     if founder.is_some() {
-        // These belong to the user namespace, so that they are there already.
+        // The founder already created these, so that the user namespace owns them.
         (made.network, made.ipc, made.uts) = (false, false, false);
     }
     let flags = container::clone_flags(made);
@@ -219,8 +219,7 @@ fn make(launch: &Launch) -> Result<(Waiting, Pid, Held), (Failure, Option<Pid>)>
         }
         Ok(Some((Told::Failed(failure), _))) => Err((failure, Some(pid))),
         Ok(None | Some((Told::Born { .. }, _))) => {
-            let reason =
-                "it was killed before it was ready, perhaps for want of memory: its memory limit may be too low";
+            let reason = "it was killed during setup, possibly by the OOM killer: its memory limit may be too low";
             Err((failure(FailureKind::Kernel, step(), reason), Some(pid)))
         }
         Err(error) => Err((failure(FailureKind::Kernel, step(), error.to_string()), Some(pid))),

@@ -1,23 +1,23 @@
-//! Pure. The format of an attached connection in both directions: packets of a type (one byte), a length (four bytes, big endian)
-//! and content.
+//! Pure. The format of an attached connection, in both directions: packets of a one-byte type, a four-byte big-endian
+//! length and a payload.
 
 use std::io;
 
-/// Bytes before each packet's content.
+/// Size of a packet header.
 pub const HEADER: usize = 5;
-/// No packet's content is longer.
+/// Maximum payload size.
 pub const LONGEST_PACKET: usize = 64 * 1024;
 
-/// What a packet is.
+/// The packet type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Packet {
-    /// To the shim: bytes for standard input.
+    /// To the shim: data for stdin.
     Input,
-    /// To the shim: there is no more input. Nobody else can send any either.
+    /// To the shim: closes stdin, for all clients.
     EndOfInput,
-    /// From the shim: bytes of standard output, or of the terminal.
+    /// From the shim: stdout or terminal output.
     Output,
-    /// From the shim: bytes of standard error.
+    /// From the shim: stderr.
     Error,
 }
 
@@ -32,20 +32,20 @@ impl Packet {
     }
 }
 
-/// The bytes before a packet's content.
+/// Encodes a packet header.
 ///
 /// # Errors
-/// When it is longer than [`LONGEST_PACKET`].
+/// Fails if the length exceeds [`LONGEST_PACKET`].
 pub fn header(packet: Packet, length: usize) -> io::Result<[u8; HEADER]> {
     let announced = u32::try_from(length).ok().filter(|_| length <= LONGEST_PACKET);
     let [a, b, c, d] = announced.ok_or_else(|| too_long(length))?.to_be_bytes();
     Ok([packet.number(), a, b, c, d])
 }
 
-/// What a header says: the packet and its content's length.
+/// Parses a header into the packet type and the payload length.
 ///
 /// # Errors
-/// When there is no such packet, or it is longer than [`LONGEST_PACKET`].
+/// Fails if the type is unknown or the length exceeds [`LONGEST_PACKET`].
 pub fn read_header(bytes: [u8; HEADER]) -> io::Result<(Packet, usize)> {
     let [number, a, b, c, d] = bytes;
     let packet = match number {
@@ -54,7 +54,7 @@ pub fn read_header(bytes: [u8; HEADER]) -> io::Result<(Packet, usize)> {
         2 => Packet::Error,
         3 => Packet::EndOfInput,
         other => {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("there is no packet of kind {other}")));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, format!("unknown packet type {other}")));
         }
     };
     let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
@@ -73,14 +73,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(length in 0..=LONGEST_PACKET) {
+        fn headers_round_trip(length in 0..=LONGEST_PACKET) {
             for packet in [Packet::Input, Packet::EndOfInput, Packet::Output, Packet::Error] {
                 prop_assert_eq!(read_header(header(packet, length).unwrap()).unwrap(), (packet, length));
             }
         }
 
         #[test]
-        fn no_bytes_panic(bytes: [u8; HEADER]) {
+        fn arbitrary_bytes_do_not_panic(bytes: [u8; HEADER]) {
             if let Ok((_, length)) = read_header(bytes) {
                 prop_assert!(length <= LONGEST_PACKET);
             }
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_longer_is_taken() {
+    fn oversized_packets_are_rejected() {
         assert!(header(Packet::Input, LONGEST_PACKET + 1).is_err());
         assert!(read_header([1, 0xff, 0, 0, 0]).is_err());
         assert!(read_header([9, 0, 0, 0, 0]).is_err());

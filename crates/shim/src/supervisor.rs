@@ -1,4 +1,4 @@
-//! Supervises a process: holds its streams, writes its log, serves clients, records its end.
+//! Supervises a process: holds its streams, writes its log, serves clients and records its exit.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -21,9 +21,9 @@ use crate::connection::{Connection, Incoming, Patience};
 use crate::log_writer::LogWriter;
 use crate::syscalls;
 
-/// No more input than this is kept: whoever sends it waits.
+/// Maximum buffered input. Beyond it, the sender blocks.
 const INPUT_FULL: usize = 64 * 1024;
-/// How long a process that nobody starts is waited for.
+/// How long to wait for the start request.
 const UNSTARTED: Duration = Duration::from_secs(30);
 
 /// Nanoseconds since the Unix epoch.
@@ -35,7 +35,7 @@ pub fn now() -> u64 {
         .unwrap_or(0)
 }
 
-/// The ends of a process's streams that the shim holds.
+/// The shim's ends of a process's streams.
 #[derive(Default)]
 pub struct Held {
     outputs: Vec<Output>,
@@ -61,19 +61,19 @@ fn without_blocking(fd: OwnedFd) -> io::Result<File> {
 }
 
 impl Held {
-    /// Takes an output.
+    /// Adds an output stream.
     pub fn add_output(&mut self, fd: OwnedFd, stream: Stream) -> io::Result<()> {
         self.outputs.push(Output { file: without_blocking(fd)?, stream, pending: Vec::new() });
         Ok(())
     }
 
-    /// Takes the input. While it is held, a program that reads it does not see the end.
+    /// Sets the stdin pipe. The program sees no EOF while it is held.
     pub fn set_input(&mut self, fd: OwnedFd) -> io::Result<()> {
         self.input = Some(Input { file: without_blocking(fd)?, pending: Vec::new(), ended: false });
         Ok(())
     }
 
-    /// Takes the controlling end of a terminal, which is output, and input if that is open.
+    /// Sets the PTY master, which carries the output and, if stdin is open, the input.
     pub fn set_terminal(&mut self, fd: OwnedFd, input: bool, size: Option<TerminalSize>) -> io::Result<()> {
         if let Some(size) = size {
             syscalls::set_terminal_size(fd.as_fd(), size.rows, size.columns)?;
@@ -86,32 +86,32 @@ impl Held {
     }
 }
 
-/// What a shim supervises.
+/// A process that a shim supervises.
 pub trait Program {
-    /// Runs it. Returns its pid and streams, where they were not known before.
+    /// Starts the process. Returns its pid and streams if they were not known before.
     fn start(&mut self) -> Result<Option<(Pid, Held)>, Failure>;
-    /// Nobody needs it if nobody starts it in time.
+    /// Whether to abandon the process if it is not started in time.
     fn is_forgotten(&self) -> bool;
 }
 
-/// Where and how the end is recorded.
+/// Where and how the exit is recorded.
 pub struct Recorded {
-    /// Which start this is.
+    /// The container's start count.
     pub attempt: u64,
     /// Where the record goes.
     pub exit_file: PathBuf,
-    /// Counts kills for want of memory.
+    /// Counts OOM kills.
     pub oom: Option<OomCounter>,
 }
 
-/// How a process ended.
+/// How a process exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ended {
     code: i32,
     signal: Option<i32>,
 }
 
-/// A process and whoever is connected to its shim.
+/// A process and the clients connected to its shim.
 pub struct Supervisor<P> {
     program: P,
     recorded: Recorded,
@@ -123,11 +123,11 @@ pub struct Supervisor<P> {
     log: LogWriter,
     started_at: Option<u64>,
     failure: Option<Failure>,
-    /// What the engine wants to outlive it.
+    /// File descriptors held for the engine, so that they survive its restart.
     kept: Vec<OwnedFd>,
 }
 
-/// What a descriptor that is waited for belongs to.
+/// The owner of a polled file descriptor.
 #[derive(Clone, Copy)]
 enum Whose {
     Signals,
@@ -138,7 +138,7 @@ enum Whose {
 }
 
 impl<P: Program> Supervisor<P> {
-    /// `pid` and `held` are of a process that was made already, and waits for its start.
+    /// `pid` and `held` belong to a process that already exists and is waiting to start.
     pub fn new(
         program: P,
         recorded: Recorded,
@@ -162,7 +162,7 @@ impl<P: Program> Supervisor<P> {
         }
     }
 
-    /// Serves until the process has ended.
+    /// Serves clients until the process exits.
     pub fn serve(&mut self, signals: &SigSet) -> io::Result<Ended> {
         let signals = SignalFd::with_flags(signals, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         let began = Instant::now();
@@ -205,14 +205,14 @@ impl<P: Program> Supervisor<P> {
         }
     }
 
-    /// Waits until something is to be done.
+    /// Polls for events.
     fn wait(&self, signals: &SignalFd, until: Option<Instant>) -> io::Result<Vec<Whose>> {
         let mut fds = vec![
             PollFd::new(signals.as_fd(), PollFlags::POLLIN),
             PollFd::new(self.listener.as_fd(), PollFlags::POLLIN),
         ];
         let mut whose = vec![Whose::Signals, Whose::Listener];
-        // While somebody who shall have it has no room for it, output stays in its pipe.
+        // Backpressure: while any attached client is full, output stays in its pipe.
         if !self.connections.iter().any(Connection::is_full) {
             for (index, output) in self.held.outputs.iter().enumerate() {
                 fds.push(PollFd::new(output.file.as_fd(), PollFlags::POLLIN));
@@ -233,7 +233,7 @@ impl<P: Program> Supervisor<P> {
             }
         }
         let timeout = until.map_or(PollTimeout::NONE, |until| {
-            // Rounded up, so that the time has come when it returns.
+            // Round up, so that the deadline has passed when poll returns.
             let left = until.saturating_duration_since(Instant::now()).as_millis() + 1;
             u16::try_from(left).map_or(PollTimeout::from(u16::MAX), PollTimeout::from)
         });
@@ -245,7 +245,7 @@ impl<P: Program> Supervisor<P> {
         Ok(ready.map(|(_, whose)| whose).collect())
     }
 
-    /// Reads what there is, once for each ready stream, and forgets streams that have ended.
+    /// Reads once from each ready stream, and drops streams at EOF.
     fn read_outputs(&mut self, ready: &[bool]) {
         let mut buffer = [0; 16 * 1024];
         let mut index = 0;
@@ -264,7 +264,7 @@ impl<P: Program> Supervisor<P> {
                     true
                 }
                 Err(error) if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::Interrupted) => true,
-                // The end; a terminal says it with EIO.
+                // EOF; a PTY reports it as EIO.
                 Ok(_) | Err(_) => {
                     log.take(output.stream, &mut output.pending, true, now());
                     false
@@ -282,7 +282,7 @@ impl<P: Program> Supervisor<P> {
                 Ok(count) => written += count,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break true,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                // Nobody reads it any more.
+                // The reader closed its end.
                 Err(_) => break false,
             }
         };
@@ -311,7 +311,7 @@ impl<P: Program> Supervisor<P> {
         self.connections = connections;
     }
 
-    /// Reads requests and answers them, or takes input. False when the connection is over.
+    /// Handles a connection's requests or input. Returns false if it is closed.
     fn converse(&mut self, connection: &mut Connection) -> bool {
         let has_room = self.held.input.as_ref().is_none_or(|input| input.pending.len() < INPUT_FULL);
         if connection.is_source() && !has_room {
@@ -323,14 +323,14 @@ impl<P: Program> Supervisor<P> {
                 Ok(None) => return is_open,
                 Err(_) => return false,
                 Ok(Some(Incoming::Input(bytes))) => {
-                    // Without an input that is open there is nobody to give it to.
+                    // Discard the input if stdin is not open.
                     if let Some(input) = self.held.input.as_mut().filter(|input| !input.ended) {
                         input.pending.extend(bytes);
                         self.write_input();
                     }
                 }
                 Ok(Some(Incoming::EndOfInput)) => {
-                    // A terminal is not closed: somebody else may come to it.
+                    // Keep a terminal open, since another client may attach.
                     if self.held.terminal.is_none()
                         && let Some(input) = &mut self.held.input
                     {
@@ -392,7 +392,7 @@ impl<P: Program> Supervisor<P> {
 
     fn answer(&mut self, request: &Request) -> Response {
         match request {
-            // All but the first are answered before.
+            // All but the first are handled earlier.
             Request::Describe
             | Request::Wait
             | Request::Attach(_)
@@ -401,20 +401,19 @@ impl<P: Program> Supervisor<P> {
             | Request::Kept => Response::State(self.state()),
             Request::Signal { number } => {
                 let Some(pid) = self.pid else { return Response::NotRunning };
-                // The pid is ours until we have reaped it, so it cannot be another process's.
-                // SAFETY: no pointers.
+                // The pid cannot be reused until we reap it. SAFETY: no pointers.
                 if unsafe { libc::kill(pid.as_raw(), *number) } == 0 {
                     return Response::Done;
                 }
                 match io::Error::last_os_error() {
                     error if error.raw_os_error() == Some(libc::EINVAL) => {
-                        Response::BadRequest { reason: format!("there is no signal {number}") }
+                        Response::BadRequest { reason: format!("invalid signal {number}") }
                     }
                     _ => Response::NotRunning,
                 }
             }
             Request::Resize(size) => match &self.held.terminal {
-                // Clients say the size of theirs without asking whether there is one here.
+                // Clients send their terminal size without checking whether the process has a terminal.
                 None => Response::Done,
                 Some(terminal) => match syscalls::set_terminal_size(terminal.as_fd(), size.rows, size.columns) {
                     Ok(()) => Response::Done,
@@ -459,10 +458,10 @@ impl<P: Program> Supervisor<P> {
         }
     }
 
-    /// Keeps the rest of the output and the exit status, and tells those who wait.
+    /// Drains the remaining output, saves the exit status and notifies waiting clients.
     pub fn finish(mut self, ended: Ended) -> io::Result<()> {
-        // All its processes are gone, so what they wrote is in the pipes. (With the host's pid namespace others may go
-        // on writing: what they write from here on is not the container's.)
+        // All the container's processes are gone, so their output is already in the pipes. In the host's pid namespace,
+        // other processes may keep writing, but that is not the container's output.
         for round in 0..64 {
             let outputs = &self.held.outputs;
             let ready: Vec<bool> = outputs.iter().map(|output| is_readable(output.file.as_fd())).collect();
@@ -492,15 +491,15 @@ impl<P: Program> Supervisor<P> {
         let all = vec![true; self.connections.len()];
         self.serve_connections(&all);
         for connection in self.connections.iter_mut().filter(|connection| connection.waits) {
-            // Whoever does not take it reads the record instead.
+            // A client that misses this reads the exit record instead.
             let _ = connection.answer(&Response::State(State::Exited(record.clone())));
         }
         for connection in &mut self.connections {
             connection.say_farewell();
         }
         let file = written?;
-        // After telling: a disk under load may take its time. A record that a power cut takes is of a container that
-        // the power cut has taken too.
+        // Fsync after notifying, since a busy disk can be slow. A power loss that drops the record has also killed the
+        // container.
         file.sync_all()?;
         self.log.finish();
         Ok(())
@@ -518,7 +517,7 @@ fn ran_out_of_memory(counter: &OomCounter) -> bool {
     })
 }
 
-/// Writes the exit record in place of whatever is there. What is returned is not synced yet.
+/// Writes the exit record, replacing any existing one. The returned file is not fsynced yet.
 pub fn write_record(recorded: &Recorded, record: &ExitRecord) -> io::Result<File> {
     stack_durable::Replacement::new(&recorded.exit_file, stack_durable::PUBLIC)?
         .with(&serde_json::to_vec(record)?)?

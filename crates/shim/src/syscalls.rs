@@ -1,23 +1,23 @@
-//! System calls without a safe wrapper in our libraries, with checked results.
+//! Checked wrappers for the system calls that our dependencies do not cover.
 
 use std::ffi::CStr;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 
-/// Fails with the thread's last error when a call returned a negative number.
+/// Converts a negative return value to the `errno` error.
 fn checked(result: libc::c_long) -> io::Result<libc::c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
 fn owned(result: libc::c_long) -> io::Result<OwnedFd> {
     let fd = libc::c_int::try_from(checked(result)?).map_err(io::Error::other)?;
-    // SAFETY: the kernel has just made this descriptor for us, and nothing else knows it.
+    // SAFETY: the kernel just created this descriptor, and nothing else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
 
-/// Forks into new namespaces (`CLONE_NEW*`) and, where given, a version 2 cgroup. `None` in the child.
+/// Forks into new namespaces (`CLONE_NEW*`) and optionally a cgroup v2. Returns `None` in the child.
 pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> io::Result<Option<i32>> {
-    // linux/sched.h; the constant of the libc crate does not fit its type.
+    // From linux/sched.h. The libc crate's constant overflows its type.
     const CLONE_INTO_CGROUP: u64 = 0x2_0000_0000;
     let into_cgroup = if cgroup.is_some() { CLONE_INTO_CGROUP } else { 0 };
     let mut arguments = libc::clone_args {
@@ -25,7 +25,7 @@ pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> io::Result<Option<i
         pidfd: 0,
         child_tid: 0,
         parent_tid: 0,
-        // A child of our own parent's signals it as we do, and the kernel wants no other word on it.
+        // With CLONE_PARENT the child inherits our exit signal, and the kernel rejects an explicit one.
         exit_signal: if flags & u64::from(libc::CLONE_PARENT.unsigned_abs()) == 0 {
             u64::from(libc::SIGCHLD.unsigned_abs())
         } else {
@@ -44,34 +44,34 @@ pub fn clone3(flags: u64, cgroup: Option<BorrowedFd<'_>>) -> io::Result<Option<i
     Ok(if pid == 0 { None } else { Some(i32::try_from(pid).map_err(io::Error::other)?) })
 }
 
-/// Forks by fork(2), which a container's own filter allows where it pretends that there is no clone3. `None` in the child.
+/// Forks with fork(2), which a container's seccomp filter allows even if it hides clone3. Returns `None` in the child.
 pub fn fork() -> io::Result<Option<i32>> {
     // SAFETY: the process has one thread, so no lock is held in the child.
     let pid = checked(libc::c_long::from(unsafe { libc::fork() }))?;
     Ok(if pid == 0 { None } else { Some(i32::try_from(pid).map_err(io::Error::other)?) })
 }
 
-/// Marks every descriptor from `first` on to be closed on exec.
+/// Sets close-on-exec on all file descriptors from `first` up.
 pub fn close_on_exec_from(first: u32) -> io::Result<()> {
     // SAFETY: no pointers; no descriptor is closed now.
     checked(unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, libc::CLOSE_RANGE_CLOEXEC) })?;
     Ok(())
 }
 
-/// Closes every descriptor from `first` on, now.
+/// Closes all file descriptors from `first` up.
 pub fn close_from(first: u32) -> io::Result<()> {
-    // SAFETY: the caller's business; used just before a loop that owns nothing but the standard descriptors.
+    // SAFETY: the caller must not own any of them. Used only before a loop that needs just the standard streams.
     checked(unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) })?;
     Ok(())
 }
 
-/// A descriptor of a process of our own, which can be read from when that has ended.
+/// Opens a pidfd for a child process. It becomes readable when the child exits.
 pub fn open_process(pid: u32) -> io::Result<OwnedFd> {
-    // SAFETY: numbers alone; the process is a child that was not waited for, so the number is still its own.
+    // SAFETY: no pointers. The child has not been reaped, so its pid is still valid.
     owned(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })
 }
 
-/// Leaves the session keyring of whoever started us, so that its keys are not shared with the container.
+/// Leaves the inherited session keyring, so that its keys are not shared with the container.
 pub fn join_new_session_keyring() -> io::Result<()> {
     const KEYCTL_JOIN_SESSION_KEYRING: libc::c_int = 1;
     // SAFETY: a null name asks for an anonymous keyring.
@@ -79,10 +79,10 @@ pub fn join_new_session_keyring() -> io::Result<()> {
     Ok(())
 }
 
-/// Gives an open file a label of SELinux.
+/// Sets the SELinux label of an open file.
 pub fn set_selinux_label(file: BorrowedFd<'_>, label: &str) -> io::Result<()> {
     let name = c"security.selinux";
-    // The kernel and its tools keep the NUL byte at the end.
+    // The kernel and its tools include the trailing NUL byte.
     let value = std::ffi::CString::new(label).map_err(io::Error::other)?;
     let bytes = value.as_bytes_with_nul();
     // SAFETY: `name` is NUL-terminated, and `bytes` is readable for its length.
@@ -95,7 +95,7 @@ pub fn set_selinux_label(file: BorrowedFd<'_>, label: &str) -> io::Result<()> {
 pub fn load_seccomp(filter: &[u8]) -> io::Result<()> {
     let size = size_of::<libc::sock_filter>();
     if filter.is_empty() || !filter.len().is_multiple_of(size) {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is no compiled filter"));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a compiled filter"));
     }
     let mut instructions: Vec<libc::sock_filter> = filter
         .chunks_exact(size)
@@ -122,46 +122,44 @@ fn prctl(option: libc::c_int, argument: libc::c_ulong, second: libc::c_ulong) ->
     Ok(())
 }
 
-/// Nobody but root of the host may read this process's memory or `/proc/PID/exe`.
+/// Prevents anyone but the host's root from reading this process's memory or `/proc/PID/exe`.
 pub fn forbid_dumping() -> io::Result<()> {
     prctl(libc::PR_SET_DUMPABLE, 0, 0)
 }
 
-/// This process is killed when its parent ends. To be called after the last change of user, which clears it.
+/// Kills this process when its parent exits. Call it after the last user switch, which clears the setting.
 pub fn die_with_parent() -> io::Result<()> {
     prctl(libc::PR_SET_PDEATHSIG, libc::c_ulong::from(libc::SIGKILL.unsigned_abs()), 0)
 }
 
-/// No program that is run from here on gains anything by setuid or file capabilities.
+/// Prevents later execs from gaining privileges through setuid or file capabilities.
 pub fn set_no_new_privileges() -> io::Result<()> {
     prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0)
 }
 
-/// Keeps the permitted capabilities over the change to a user other than root.
+/// Keeps the permitted capabilities across a switch to a non-root user.
 pub fn keep_capabilities() -> io::Result<()> {
     prctl(libc::PR_SET_KEEPCAPS, 1, 0)
 }
 
-/// What `ps` shows.
+/// Sets the process name that `ps` shows.
 pub fn set_name(name: &CStr) {
-    // SAFETY: the kernel copies at most 16 bytes of a NUL-terminated string. Failing would only cost a nicer name.
+    // SAFETY: the kernel copies at most 16 bytes of a NUL-terminated string. A failure is only cosmetic.
     let _ = unsafe { libc::prctl(libc::PR_SET_NAME, name.as_ptr()) };
 }
 
-/// Makes this process's command line, as /proc/PID/cmdline shows it, a single word with NULs behind it. Its own arguments are
-/// gone then.
+/// Overwrites this process's arguments so that /proc/PID/cmdline shows a single word, padded with NULs.
 pub fn set_command_line(word: &CStr) -> io::Result<()> {
     let text = std::fs::read_to_string("/proc/self/stat")?;
-    // proc_pid_stat(5): behind the name, which is in parentheses, come the third field and so on; the 48th and 49th are the
-    // addresses of the arguments.
+    // proc_pid_stat(5): field 3 follows the parenthesized name; fields 48 and 49 are the addresses of the arguments.
     let fields: Vec<&str> = text.rsplit_once(')').map_or("", |(_, rest)| rest).split_ascii_whitespace().collect();
     let address = |number: usize| fields.get(number - 3).and_then(|field| field.parse::<usize>().ok()).unwrap_or(0);
     let (start, end) = (address(48), address(49));
     let bytes = word.to_bytes_with_nul();
     let length = end.checked_sub(start).filter(|&length| start > 0 && length >= bytes.len());
-    let length = length.ok_or_else(|| io::Error::other("the kernel does not say where the arguments are"))?;
-    // SAFETY: the kernel has put the arguments there when this program was executed: the memory is mapped and writable for
-    // as long as the process lives, and this process has one thread, which does not look at its arguments any more.
+    let length = length.ok_or_else(|| io::Error::other("the kernel does not report the address of the arguments"))?;
+    // SAFETY: the kernel placed the arguments there on exec, so the memory stays mapped and writable for the life of
+    // the process. The process is single-threaded and no longer reads its arguments.
     unsafe {
         std::ptr::write_bytes(start as *mut u8, 0, length);
         std::ptr::copy_nonoverlapping(bytes.as_ptr(), start as *mut u8, bytes.len());
@@ -169,7 +167,7 @@ pub fn set_command_line(word: &CStr) -> io::Result<()> {
     Ok(())
 }
 
-/// The number of the last capability that the kernel knows.
+/// The highest capability number that the kernel supports.
 fn last_capability() -> u32 {
     std::fs::read_to_string("/proc/sys/kernel/cap_last_cap")
         .ok()
@@ -177,12 +175,12 @@ fn last_capability() -> u32 {
         .unwrap_or(40)
 }
 
-/// All capabilities that the kernel knows.
+/// A mask of all capabilities that the kernel supports.
 pub fn known_capabilities() -> u64 {
     u64::MAX >> (63 - last_capability().min(63))
 }
 
-/// Takes everything that is not in `keep` from the bounding set.
+/// Drops everything except `keep` from the bounding set.
 pub fn limit_bounding_set(keep: u64, known: u64) -> io::Result<()> {
     for capability in 0..64u64 {
         if known & !keep & (1 << capability) != 0 {
@@ -213,7 +211,7 @@ pub fn set_limit(resource: u32, soft: u64, hard: u64) -> io::Result<()> {
 
 /// Sets the real, effective and saved user and group and the supplementary groups.
 pub fn set_user(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
-    // SAFETY: the array has as many elements as said. The raw calls change this thread, which is the only one.
+    // SAFETY: the length matches the array. The raw system calls only affect this thread, which is the only one.
     unsafe {
         checked(libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr()))?;
         checked(libc::syscall(libc::SYS_setresgid, gid, gid, gid))?;
@@ -222,36 +220,36 @@ pub fn set_user(uid: u32, gid: u32, groups: &[u32]) -> io::Result<()> {
     Ok(())
 }
 
-/// Opens the other end of the terminal whose controlling end is `master`, without a path that could be tampered with.
+/// Opens the slave of the PTY `master` without using a path, which could be tampered with.
 pub fn open_terminal_peer(master: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    // SAFETY: the request takes open flags as its argument.
+    // SAFETY: the ioctl takes open flags as its argument.
     let result =
         unsafe { libc::ioctl(master.as_raw_fd(), libc::TIOCGPTPEER, libc::O_RDWR | libc::O_NOCTTY | libc::O_CLOEXEC) };
     owned(libc::c_long::from(result))
 }
 
-/// Makes the terminal that `fd` refers to the controlling one of this session.
+/// Makes `fd` this session's controlling terminal.
 pub fn set_controlling_terminal(fd: BorrowedFd<'_>) -> io::Result<()> {
     // SAFETY: the argument is a number.
     checked(libc::c_long::from(unsafe { libc::ioctl(fd.as_raw_fd(), libc::TIOCSCTTY, 0) }))?;
     Ok(())
 }
 
-/// Tells a terminal its size.
+/// Sets a terminal's window size.
 pub fn set_terminal_size(terminal: BorrowedFd<'_>, rows: u16, columns: u16) -> io::Result<()> {
     let size = libc::winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: the request reads one `winsize`, which outlives the call.
+    // SAFETY: the ioctl reads one `winsize`, which outlives the call.
     checked(libc::c_long::from(unsafe { libc::ioctl(terminal.as_raw_fd(), libc::TIOCSWINSZ, &raw const size) }))?;
     Ok(())
 }
 
-/// Closes every descriptor beyond the standard ones but `kept`: a process that is about to enter a container takes
-/// nothing of the host's with it.
+/// Closes all file descriptors except the standard streams and `kept`, so that none leak from the host into a
+/// container.
 pub fn close_all_but(kept: &mut [RawFd]) -> io::Result<()> {
     kept.sort_unstable();
     let mut first = 3;
     let close = |first: u32, last: u32| {
-        // SAFETY: the caller owns nothing of what is closed any more; it never returns to code that does.
+        // SAFETY: the caller no longer uses the closed descriptors and never returns to code that does.
         checked(unsafe { libc::syscall(libc::SYS_close_range, first, last, 0) })
     };
     for &fd in kept.iter() {

@@ -1,5 +1,5 @@
-//! Detects a host that is itself in a user namespace, such as an unprivileged LXC container. Root cannot make device
-//! nodes there, nor set device rules or `trusted.*` attributes.
+//! Detects a host that is itself in a user namespace, such as an unprivileged LXC container. There, root cannot create
+//! device nodes or set device rules or `trusted.*` xattrs.
 
 use std::os::unix::fs::MetadataExt as _;
 use std::sync::OnceLock;
@@ -7,7 +7,7 @@ use std::sync::OnceLock;
 /// The kernel's fixed inode number of the initial user namespace.
 const INITIAL_INODE: u64 = 0xEFFF_FFFD;
 
-/// Whether this process was in a user namespace at the first call.
+/// Whether this process is in a user namespace. Cached after the first call.
 #[must_use]
 pub fn in_user_namespace() -> bool {
     static ANSWER: OnceLock<bool> = OnceLock::new();

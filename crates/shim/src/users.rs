@@ -1,8 +1,9 @@
-//! User namespaces: root in the container is an unprivileged user of the host.
+//! User namespaces: root in the container is an unprivileged user on the host.
 //!
-//! A short-lived process, the founder, creates the user namespace and those that belong to it, and the shim writes the id maps.
-//! The container's first process joins them while it is root of the host, and does everything that needs this: mounts, devices,
-//! open files. It enters the user namespace last, with a copy of its mounts that the kernel protects against changes.
+//! A short-lived process, the founder, creates the user namespace and the namespaces that it owns, and the shim writes
+//! the id maps. The container's first process joins those while it is still host root, and does all privileged setup:
+//! mounts, devices, opening files. It enters the user namespace last, with a copy of its mounts that the kernel locks
+//! against changes.
 
 use std::fs;
 use std::io::{self, Read as _, Write as _};
@@ -24,13 +25,13 @@ use crate::failing::{During, failing, failure};
 use crate::peer::Peers;
 use crate::{peer, syscalls};
 
-/// The process that made a user namespace, which is killed when this is dropped: others keep the namespaces.
+/// The process that created a user namespace. It is killed on drop; other processes keep the namespaces alive.
 pub struct Founder {
     process: Pid,
     namespaces: Namespaces,
     held: OwnedFd,
     users: fs::File,
-    /// The founder waits for its end to close.
+    /// The founder blocks until this socket closes.
     _conversation: UnixStream,
 }
 
@@ -43,10 +44,10 @@ impl Drop for Founder {
 }
 
 impl Founder {
-    /// Makes a user namespace, or goes to that of another container, and makes those of `namespaces` that it owns: the
-    /// network's, the IPC objects' and the host name's.
+    /// Creates a user namespace or joins another container's, then creates the network, IPC and UTS namespaces
+    /// requested in `namespaces` under it.
     pub fn make(users: &Users, namespaces: Namespaces, peers: &Peers) -> Result<Self, Failure> {
-        let step = || "make a user namespace".to_owned();
+        let step = || "create a user namespace".to_owned();
         let (mut ours, theirs) = UnixStream::pair().during(step)?;
         let Some(pid) = syscalls::clone3(0, None).during(step)? else {
             drop(ours);
@@ -60,7 +61,7 @@ impl Founder {
                 let IdRange { first, count } = users.ids;
                 for file in ["uid_map", "gid_map"] {
                     fs::write(format!("/proc/{pid}/{file}"), format!("0 {first} {count}"))
-                        .during(|| format!("map the ids from {first} on into the user namespace"))?;
+                        .during(|| format!("map the ids starting at {first} into the user namespace"))?;
                 }
             }
             ours.write_all(b"m").during(step)?;
@@ -76,12 +77,12 @@ impl Founder {
         made
     }
 
-    /// The user namespace, for mapping the owners of files.
+    /// The user namespace, for idmapped mounts.
     pub fn users(&self) -> BorrowedFd<'_> {
         self.users.as_fd()
     }
 
-    /// Joins the namespaces that it has made, all but the user namespace.
+    /// Joins the founder's namespaces, except the user namespace.
     pub fn join(&self) -> Result<(), Failure> {
         let mut flags = CloneFlags::empty();
         flags.set(CloneFlags::CLONE_NEWNET, self.namespaces.network);
@@ -93,14 +94,14 @@ impl Founder {
         setns(self.held.as_fd(), flags).during(|| "join the container's own namespaces".to_owned())
     }
 
-    /// Enters the user namespace as its root, with the mounts in a mount namespace that belongs to it.
+    /// Enters the user namespace as its root, with a mount namespace that it owns.
     pub fn enter(&self) -> Result<(), Failure> {
-        let step = || "make the container's mounts its own".to_owned();
+        let step = || "move the container's mounts into its user namespace".to_owned();
         let mounts = clone_tree(None, c"/", true).during(step)?;
         enter(self.held.as_fd())?;
-        // The kernel ties the copies of mounts that come from another user namespace to each other, so that nobody can take a
-        // single one any more, not the container for what it may and not the engine for copies of files. What was taken
-        // before is not tied, and takes the place of the copies.
+        // The kernel locks mounts that are copied from another user namespace together, so neither the container nor
+        // the engine (for file copies) could clone a single one. Mounts cloned beforehand are not locked, so they
+        // replace the copies.
         unshare(CloneFlags::CLONE_NEWNS).during(step)?;
         let root = fs::File::open("/").during(step)?;
         move_mount(mounts.as_fd(), root.as_fd()).during(step)?;
@@ -108,18 +109,18 @@ impl Founder {
     }
 }
 
-/// Why the founder gave up, in its own words.
+/// Converts the founder's error into a failure with a remedy.
 fn refused(error: io::Error) -> Failure {
     let limit = "/proc/sys/user/max_user_namespaces";
     let reason = match error.raw_os_error() {
-        Some(libc::ENOSPC) => format!("the host allows no more of them, see {limit}: raise it"),
-        Some(libc::EINVAL) => "this kernel has none: it was built without CONFIG_USER_NS".to_owned(),
+        Some(libc::ENOSPC) => format!("the host's namespace limit is reached: raise {limit}"),
+        Some(libc::EINVAL) => "this kernel was built without CONFIG_USER_NS".to_owned(),
         _ => error.to_string(),
     };
-    failure(FailureKind::Kernel, "make a user namespace", reason)
+    failure(FailureKind::Kernel, "create a user namespace", reason)
 }
 
-/// Hears that a step is done, or the number of the error.
+/// Reads the result of the founder's next step: success or an errno.
 fn hear(founder: &mut UnixStream) -> io::Result<()> {
     let mut number = [0; 4];
     founder.read_exact(&mut number)?;
@@ -129,11 +130,11 @@ fn hear(founder: &mut UnixStream) -> io::Result<()> {
     }
 }
 
-/// The founder's life. Until it is killed it does nothing but be in its namespaces.
+/// The founder's entry point. After setup, it only keeps its namespaces alive until it is killed.
 fn found(users: &Users, namespaces: Namespaces, peers: &Peers, mut shim: UnixStream) -> ! {
     let mut tell = |outcome: io::Result<()>| {
         let number = outcome.err().map_or(0, |error| error.raw_os_error().unwrap_or(libc::EIO));
-        // If the shim is gone this ends with it.
+        // If the shim is gone, this process dies with it.
         let _ = shim.write_all(&number.to_ne_bytes());
         if number == 0 { shim.read_exact(&mut [0]) } else { Err(io::ErrorKind::Other.into()) }
     };
@@ -149,7 +150,7 @@ fn found(users: &Users, namespaces: Namespaces, peers: &Peers, mut shim: UnixStr
         syscalls::die_with_parent()
     };
     let make_others = || -> io::Result<()> {
-        // As root there, to whom things in them belong.
+        // Become root in the user namespace, so that it owns the objects in the new namespaces.
         syscalls::set_user(0, 0, &[])?;
         syscalls::die_with_parent()?;
         let mut flags = CloneFlags::empty();
@@ -159,10 +160,10 @@ fn found(users: &Users, namespaces: Namespaces, peers: &Peers, mut shim: UnixStr
         Ok(unshare(flags)?)
     };
     if tell(go_there()).is_ok() {
-        // The shim answers no more: this waits until it is killed, or the shim is gone.
+        // The shim sends nothing more, so this blocks until we are killed or the shim exits.
         let _ = tell(make_others());
     }
-    // SAFETY: ends this process at once; there are no destructors that matter.
+    // SAFETY: exits immediately; no destructors need to run.
     unsafe { libc::_exit(0) }
 }
 
@@ -171,32 +172,33 @@ pub fn enter(there: BorrowedFd<'_>) -> Result<(), Failure> {
     let step = || "enter the user namespace".to_owned();
     setns(there, CloneFlags::CLONE_NEWUSER).during(step)?;
     syscalls::set_user(0, 0, &[]).during(step)?;
-    // A change of user lifts both.
+    // A user switch resets both settings.
     syscalls::forbid_dumping().during(step)?;
     syscalls::die_with_parent().during(step)
 }
 
-/// What this process makes from here on belongs to root of the container. It keeps all that root of the host may do.
+/// Makes the container's root user the owner of the files that this process creates, while keeping host root's
+/// privileges.
 pub fn make_as_root_of(ids: IdRange) -> Result<(), Failure> {
     credentials::make_files_as(ids.first, ids.first)
         .and_then(|()| syscalls::die_with_parent())
         .and_then(|()| syscalls::forbid_dumping())
-        .during(|| "make files for the container's root".to_owned())
+        .during(|| "create files as the container's root user".to_owned())
 }
 
-/// Lets the container's root have the pipes that are its standard streams.
+/// Chowns a standard stream's pipe to the container's root user.
 pub fn give_pipe(stream: BorrowedFd<'_>, ids: IdRange) {
     let is_pipe = nix::sys::stat::fstat(stream).is_ok_and(|found| found.st_mode & libc::S_IFMT == libc::S_IFIFO);
     if is_pipe {
-        // A stream that cannot be given away still works as it is.
+        // Best effort: the open stream works without the chown.
         let _ = nix::unistd::fchown(stream, Some(ids.first.into()), Some(ids.first.into()));
     }
 }
 
-/// Mounts a directory on itself, in this process's own mount namespace, with its files belonging to the namespace's ids.
+/// Mounts an idmapped copy of a directory over itself, in this process's mount namespace.
 pub fn map_in_place(directory: &Path, users: BorrowedFd<'_>) -> Result<(), Failure> {
     let shown = directory.display();
-    let step = || format!("map the owners of the files in {shown}");
+    let step = || format!("create an idmapped mount of {shown}");
     let path = stack_shim::mount_calls::c_string(directory.as_os_str().as_encoded_bytes()).during(step)?;
     let tree = clone_tree(None, &path, false).during(step)?;
     map_owners(tree.as_fd(), users, false).map_err(|error| cannot_map(&error, step()))?;
@@ -204,23 +206,23 @@ pub fn map_in_place(directory: &Path, users: BorrowedFd<'_>) -> Result<(), Failu
     move_mount(tree.as_fd(), target.as_fd()).during(step)
 }
 
-/// A refusal to map owners, with what helps.
+/// An idmapped mount failure, with a remedy.
 pub fn cannot_map(error: &io::Error, step: String) -> Failure {
     match error.raw_os_error() {
         Some(libc::EINVAL | libc::EOPNOTSUPP | libc::ENOSYS) => {
-            let reason = "the kernel cannot map the owners of files of this file system: ext4 and xfs need Linux 5.19, \
-                          btrfs too, tmpfs needs Linux 6.3, and network file systems mostly cannot; use another file system, \
-                          or start the container without a user namespace (`userns_mode: host`, `--userns=host`)";
+            let reason = "the kernel does not support idmapped mounts on this file system: ext4, xfs and btrfs need Linux \
+                 5.19, tmpfs needs Linux 6.3, and most network file systems lack support; use another file system, \
+                 or start the container without a user namespace (`userns_mode: host`, `--userns=host`)";
             failure(FailureKind::Setting, step, reason)
         }
         _ => failing(error, step),
     }
 }
 
-/// Tries in an empty directory what a container with such ids needs of the kernel and of the directory's file system. What is
-/// made there stays for whoever made the directory to remove.
+/// Checks in an empty directory that the kernel and the file system support a container with these ids. The caller must
+/// remove the files that this creates.
 pub fn probe(directory: &Path, ids: IdRange) -> Result<(), Failure> {
-    let step = || format!("try a user namespace on {}", directory.display());
+    let step = || format!("test user namespace support on {}", directory.display());
     let namespaces = Namespaces { pid: false, network: true, ipc: true, uts: true, cgroup: false };
     let users = Users { ids, shared: None, layers: Vec::new() };
     let founder = Founder::make(&users, namespaces, &Peers::default())?;
@@ -250,7 +252,7 @@ pub fn probe(directory: &Path, ids: IdRange) -> Result<(), Failure> {
     fs::write("/file", "").during(step)?;
     let owner = fs::metadata("/file").during(step)?.uid();
     if owner != 0 {
-        return Err(failure(FailureKind::Kernel, step(), "the kernel does not map the owners of an overlay's files"));
+        return Err(failure(FailureKind::Kernel, step(), "the kernel does not support idmapped overlayfs layers"));
     }
     Ok(())
 }

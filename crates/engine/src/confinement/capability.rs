@@ -2,7 +2,7 @@
 
 use stack_oci::linux::{CAPABILITIES as NAMES, capability_number, is_all_capabilities};
 
-/// What Docker gives a container that asks for nothing.
+/// Docker's default capabilities.
 const DEFAULT: [&str; 14] = [
     "CHOWN",
     "DAC_OVERRIDE",
@@ -23,19 +23,19 @@ const DEFAULT: [&str; 14] = [
 /// A set of capabilities, bit N for number N.
 pub type Set = u64;
 
-/// All that are known here.
+/// All known capabilities.
 pub const ALL: Set = (1 << NAMES.len()) - 1;
 
-/// The bit of a capability, with or without `CAP_`, in any case; `None` when there is no such.
+/// The bit for a capability name, case-insensitive and with or without `CAP_`. `None` if unknown.
 #[must_use]
 pub fn bit(name: &str) -> Option<Set> {
     capability_number(name).map(|number| 1 << number)
 }
 
-/// The set that remains after additions and removals, which Docker applies in this order: `ALL` first, then names.
+/// Applies additions and removals in Docker's order: `ALL` first, then individual names.
 ///
 /// # Errors
-/// The name that is no capability.
+/// Returns the unknown capability name.
 pub fn resolve(add: &[String], drop: &[String], privileged: bool) -> Result<Set, String> {
     let is_all = |name: &String| is_all_capabilities(name);
     let bits = |names: &[String]| -> Result<Set, String> {
@@ -57,7 +57,7 @@ pub fn resolve(add: &[String], drop: &[String], privileged: bool) -> Result<Set,
     Ok(base & !dropped | added)
 }
 
-/// The names of a set, without `CAP_`.
+/// The capability names in a set, without `CAP_`.
 pub fn names(set: Set) -> impl Iterator<Item = &'static str> {
     NAMES.iter().enumerate().filter(move |(number, _)| set & (1 << number) != 0).map(|(_, name)| *name)
 }
@@ -73,7 +73,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dockers_sets() {
+    fn capability_sets_match_docker() {
         let list = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
         assert_eq!(resolve(&[], &[], false).unwrap(), 0xa804_25fb);
         assert_eq!(resolve(&list(&["net_admin"]), &list(&["ALL"]), false).unwrap(), 1 << 12);

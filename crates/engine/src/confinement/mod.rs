@@ -1,4 +1,5 @@
-//! Isolation of containers from the host and from each other: capabilities, control groups, seccomp, AppArmor, SELinux, devices.
+//! Isolation of containers from the host and from each other: capabilities, cgroups, seccomp, AppArmor, SELinux,
+//! devices.
 
 pub mod apparmor;
 pub mod capability;
@@ -9,7 +10,7 @@ pub mod selinux;
 
 use stack_shim::launch::DeviceNode;
 
-/// A host device that was looked at.
+/// A resolved host device.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundDevice {
     /// The device node in the container.

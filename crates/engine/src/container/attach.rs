@@ -15,27 +15,26 @@ use tokio::sync::oneshot;
 
 use super::shim::Shim;
 
-/// Somebody's streams of a process, from the moment at which they were asked for until it ends.
+/// A client's streams to a process, from attaching until the process exits.
 #[derive(Debug)]
 pub struct Attachment {
-    /// To send input.
     pub input: AttachedInput,
-    /// To receive output.
     pub output: AttachedOutput,
-    /// What the log has until then was not sent, in nanoseconds since the Unix epoch; `None` for one that has not begun.
+    /// Output logged before this time is not sent. Nanoseconds since the Unix epoch; `None` if the process has not
+    /// started.
     pub at: Option<u64>,
 }
 
 /// A piece of output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chunk {
-    /// Where it came from; with a terminal always standard output.
+    /// Always stdout if there is a terminal.
     pub source: Stream,
-    /// As it was written.
+    /// The raw bytes.
     pub bytes: Bytes,
 }
 
-/// What comes from a connection, which may only be made when the container starts.
+/// One half of a connection that may only be established when the container starts.
 #[derive(Debug)]
 enum Side<T> {
     Waiting(oneshot::Receiver<T>),
@@ -44,7 +43,7 @@ enum Side<T> {
 }
 
 impl<T> Side<T> {
-    /// `None` when there is none and will be none. Nothing is lost when the caller stops waiting.
+    /// Returns `None` if there will never be a connection. Cancel-safe.
     async fn ready(&mut self) -> Option<&mut T> {
         if let Self::Waiting(receiver) = self {
             *self = receiver.await.map_or(Self::Gone, Self::Ready);
@@ -64,11 +63,10 @@ pub struct AttachedOutput {
 }
 
 impl AttachedOutput {
-    /// The next piece; `None` at the end of the process, or when the shim has cut off a reader that was too slow. A
-    /// caller may stop waiting at any time and ask again.
+    /// The next chunk. `None` when the process exits, or when the shim disconnects a slow reader. Cancel-safe.
     ///
     /// # Errors
-    /// When the connection breaks or what comes is not the shim's language.
+    /// Fails if the connection breaks or the data violates the protocol.
     pub async fn next(&mut self) -> io::Result<Option<Chunk>> {
         let Some(from) = self.from.ready().await else { return Ok(None) };
         loop {
@@ -95,7 +93,7 @@ impl AttachedOutput {
     }
 }
 
-/// Sends input. Dropping it does not end the process's input: only [`AttachedInput::end`] does.
+/// Sends input. Dropping it does not close the process's stdin; use [`AttachedInput::end`].
 #[derive(Debug)]
 pub struct AttachedInput {
     to: Side<OwnedWriteHalf>,
@@ -103,7 +101,7 @@ pub struct AttachedInput {
 
 impl AttachedInput {
     async fn send(&mut self, packet: Packet, content: &[u8]) -> io::Result<()> {
-        let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the process has ended");
+        let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the process has exited");
         let to = self.to.ready().await.ok_or_else(gone)?;
         let mut bytes = Vec::with_capacity(HEADER + content.len());
         bytes.extend_from_slice(&header(packet, content.len())?);
@@ -111,10 +109,10 @@ impl AttachedInput {
         to.write_all(&bytes).await
     }
 
-    /// Sends input, and waits while the process has not read what came before.
+    /// Sends input, waiting while the process has not read earlier input.
     ///
     /// # Errors
-    /// When the process has ended.
+    /// Fails if the process has exited.
     pub async fn write(&mut self, input: &[u8]) -> io::Result<()> {
         for part in input.chunks(LONGEST_PACKET) {
             self.send(Packet::Input, part).await?;
@@ -122,16 +120,16 @@ impl AttachedInput {
         Ok(())
     }
 
-    /// Ends the process's input for everybody: it reads what came, then the end. A terminal's is not ended.
+    /// Closes the process's stdin for all clients, after the pending input. Has no effect on a terminal.
     ///
     /// # Errors
-    /// When the process has ended.
+    /// Fails if the process has exited.
     pub async fn end(&mut self) -> io::Result<()> {
         self.send(Packet::EndOfInput, &[]).await
     }
 }
 
-/// Connects to the shim in `directory`. `request` is one of those that attach.
+/// Connects to the shim in `directory`. `request` must be an attach request.
 pub(crate) async fn connect(directory: &Path, request: Request) -> io::Result<Attachment> {
     let (at, stream) = converse(directory, request).await?;
     let (reader, writer) = stream.into_split();
@@ -149,13 +147,13 @@ async fn converse(directory: &Path, request: Request) -> io::Result<(u64, tokio:
         None => Err(io::ErrorKind::ConnectionRefused.into()),
         Some(Response::BadRequest { .. }) => Err(io::Error::new(
             io::ErrorKind::Unsupported,
-            "it was started by an older version that cannot be attached to: restart the container",
+            "it was started by an older version that does not support attach: restart the container",
         )),
-        Some(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "its shim gave an answer to another question")),
+        Some(_) => Err(io::Error::new(io::ErrorKind::InvalidData, "its shim sent an unexpected response")),
     }
 }
 
-/// Those who attached before the process was there.
+/// Clients that attached before the process existed.
 #[derive(Debug, Default)]
 pub(crate) struct Waiting {
     all: Mutex<Vec<Waiter>>,
@@ -170,16 +168,16 @@ struct Waiter {
 
 impl Waiting {
     fn locked(&self) -> std::sync::MutexGuard<'_, Vec<Waiter>> {
-        // Every change is a single one, so a panic elsewhere leaves the list whole.
+        // Every change is a single operation, so a panic cannot leave the list inconsistent.
         self.all.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Streams of a process to come.
+    /// Attaches to a process that has not started yet.
     pub fn add(&self, request: Request) -> Attachment {
         let (reader, from) = oneshot::channel();
         let (writer, to) = oneshot::channel();
         let mut all = self.locked();
-        // Those who have gone are not waited with.
+        // Drop clients that have disconnected.
         all.retain(|waiter| !waiter.reader.is_closed() || !waiter.writer.is_closed());
         all.push(Waiter { request, reader, writer });
         Attachment {
@@ -189,23 +187,23 @@ impl Waiting {
         }
     }
 
-    /// Connects all of them to the shim in `directory`.
+    /// Connects all waiting clients to the shim in `directory`.
     pub async fn connect(&self, directory: PathBuf) {
         let all = std::mem::take(&mut *self.locked());
         for waiter in all {
             match converse(&directory, waiter.request).await {
                 Ok((_, stream)) => {
                     let (reader, writer) = stream.into_split();
-                    // Whoever has gone in the meantime needs nothing.
+                    // The client may have disconnected meanwhile.
                     let _ = (waiter.reader.send(reader), waiter.writer.send(writer));
                 }
-                // Theirs then ends at once.
-                Err(error) => tracing::debug!(%error, "a client could not be attached"),
+                // The client's streams end immediately.
+                Err(error) => tracing::debug!(%error, "could not attach a client"),
             }
         }
     }
 
-    /// Lets all of them go: there will be nothing to attach to.
+    /// Releases all waiting clients, because the process will not start.
     pub fn dismiss(&self) {
         self.locked().clear();
     }

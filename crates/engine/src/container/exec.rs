@@ -1,5 +1,6 @@
-//! Execs: additional processes with an id, which are created, started, attached to and inspected in separate calls. They survive
-//! the engine. Each has a directory in the run directory of its container, and a helper process similar to a shim.
+//! Execs: additional processes with an id, which are created, started, attached to and inspected in separate calls.
+//! They survive an engine restart. Each has a directory in its container's run directory, and a helper process similar
+//! to a shim.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,18 +15,17 @@ use stack_shim::protocol::{EXEC_FILE, ExecLaunch, ExitRecord, TerminalSize};
 
 use crate::config::ContainerId;
 
-/// The identifier of an exec: 64 lower-case hexadecimal digits.
+/// An exec's id: 64 lower-case hexadecimal digits.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct ExecId(String);
 
 impl ExecId {
-    /// One that nobody has.
+    /// Generates a unique id.
     pub(crate) fn draw() -> Self {
         Self(hex::encode(rand::random::<[u8; 32]>()))
     }
 
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -38,11 +38,11 @@ impl fmt::Display for ExecId {
     }
 }
 
-/// A text that is no exec's identifier.
+/// A string that is not a valid exec id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` cannot be the id of an exec: expected 64 hexadecimal digits")]
+#[error("invalid exec id `{text}`: expected 64 hexadecimal digits")]
 pub struct ExecIdError {
-    /// What was given, at most 80 characters of it.
+    /// The input, truncated to 80 characters.
     pub text: String,
 }
 
@@ -69,7 +69,7 @@ impl From<ExecId> for String {
     }
 }
 
-/// What an exec runs, and which of its streams are for whoever starts it.
+/// An exec's command, and the streams that its client attaches to.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ExecConfig {
@@ -77,62 +77,55 @@ pub struct ExecConfig {
     pub arguments: Vec<String>,
     /// Added to the container's environment.
     pub environment: BTreeMap<String, String>,
-    /// Names of the container's variables that it does not get.
+    /// Container variables to unset.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub environment_removed: Vec<String>,
-    /// In place of the container's.
+    /// Overrides the container's user.
     pub user: Option<String>,
-    /// In place of the container's.
+    /// Overrides the container's working directory.
     pub working_dir: Option<String>,
-    /// All capabilities and no filter.
+    /// All capabilities and no seccomp filter.
     pub privileged: bool,
-    /// It has a terminal.
     pub tty: bool,
-    /// Standard input is open.
+    /// Keep stdin open.
     pub input: bool,
-    /// Standard output is for whoever starts it.
+    /// Attach stdout.
     pub output: bool,
-    /// Standard error is for whoever starts it.
+    /// Attach stderr.
     pub error: bool,
-    /// Keys that detach, as whoever made it chose them. The engine only keeps them.
+    /// The client's detach keys. The engine only stores them.
     pub detach_keys: Option<String>,
     /// The terminal's initial size. A size in the start request overrides it.
     pub terminal_size: Option<TerminalSize>,
 }
 
-/// Where an exec is in its life.
+/// An exec's lifecycle state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExecState {
-    /// Not started yet.
     Created,
-    /// On its way.
     Starting,
-    /// Its program runs.
     Running {
         /// On the host.
         pid: i32,
     },
-    /// It has ended.
     Ended {
-        /// The exit code; 128 and the number after a signal; 126 or 127 when it could not be run; `None` when nobody knows.
+        /// The exit code: 128 plus the signal number after a signal, 126 or 127 if it could not be run, `None` if
+        /// unknown.
         code: Option<i32>,
     },
 }
 
-/// An exec as it is now.
+/// A snapshot of an exec.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Exec {
     /// Unique on the host.
     pub id: ExecId,
-    /// Where it runs.
     pub container: ContainerId,
-    /// As it was asked for.
     pub config: ExecConfig,
-    /// Where it is in its life.
     pub state: ExecState,
 }
 
-/// The directories of a container's execs, below its run directory.
+/// The directory of a container's execs, under its run directory.
 pub(crate) fn directory(run: &Path) -> PathBuf {
     run.join("exec")
 }
@@ -141,25 +134,25 @@ const RECORD: &str = "record.json";
 const EXIT: &str = "exit.json";
 
 fn write(path: &Path, value: &impl Serialize) -> io::Result<()> {
-    // They have environments in them.
+    // These files contain environments, so keep them private.
     let file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(path)?;
     serde_json::to_writer(io::BufWriter::new(file), value)?;
     Ok(())
 }
 
-/// Records an exec in the run directory of its container.
+/// Saves an exec in its container's run directory.
 pub(crate) fn record(run: &Path, id: &ExecId, config: &ExecConfig) -> io::Result<()> {
     let directory = directory(run).join(id.as_str());
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
     write(&directory.join(RECORD), config)
 }
 
-/// Writes what the helper is to do.
+/// Writes the helper's launch document.
 pub(crate) fn write_launch(directory: &Path, request: stack_shim::protocol::ExecRequest) -> io::Result<()> {
     write(&directory.join(EXEC_FILE), &ExecLaunch { request, exit_file: directory.join(EXIT) })
 }
 
-/// What was recorded in the run directory of a container, and how each ended if its helper has said so.
+/// Loads the execs in a container's run directory, with their exit records if present.
 pub(crate) fn recorded(run: &Path) -> Vec<(ExecId, ExecConfig, Option<ExitRecord>)> {
     let entries = fs::read_dir(directory(run)).into_iter().flatten().filter_map(Result::ok);
     entries
@@ -171,7 +164,7 @@ pub(crate) fn recorded(run: &Path) -> Vec<(ExecId, ExecConfig, Option<ExitRecord
         .collect()
 }
 
-/// How the exec in this directory ended, if its helper has said so.
+/// The exit record in this exec directory, if the helper has written it.
 pub(crate) fn ended(directory: &Path) -> Option<ExitRecord> {
     serde_json::from_slice(&fs::read(directory.join(EXIT)).ok()?).ok()
 }
@@ -190,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_recorded_is_found_again() {
+    fn saved_execs_are_loaded() {
         let run = tempfile::tempdir().unwrap();
         assert!(recorded(run.path()).is_empty());
         let (id, config) = (ExecId::draw(), ExecConfig { tty: true, ..ExecConfig::default() });

@@ -1,4 +1,4 @@
-//! Single commands in a running container, each by a short-lived `stack-shim exec`.
+//! Runs one-off commands in a running container, each through a short-lived `stack-shim exec`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,37 +18,36 @@ use super::shim::{receive, send};
 use super::spec;
 use crate::config::ContainerConfig;
 
-/// What to run.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ExecCommand {
     /// The program and its arguments.
     pub arguments: Vec<String>,
     /// Added to the container's environment.
     pub environment: BTreeMap<String, String>,
-    /// In place of the container's.
+    /// Overrides the container's user.
     pub user: Option<String>,
-    /// In place of the container's.
+    /// Overrides the container's working directory.
     pub working_dir: Option<String>,
-    /// All capabilities and no filter.
+    /// All capabilities and no seccomp filter.
     pub privileged: bool,
-    /// After which it is killed; never unless said otherwise.
+    /// The command is killed after this time. Default: no timeout.
     pub timeout: Option<Duration>,
-    /// The most bytes that are kept of each output; the rest is read and dropped.
+    /// Maximum bytes kept per output stream. The rest is read and discarded.
     pub output_limit: usize,
 }
 
-/// How it ended.
+/// The result of a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ExecOutcome {
-    /// The exit code, or 128 and the signal's number; `None` when it was killed after the timeout.
+    /// The exit code, or 128 plus the signal number. `None` if it timed out.
     pub code: Option<i32>,
-    /// What it wrote to standard output, up to the limit.
+    /// Truncated to the output limit.
     pub stdout: Vec<u8>,
-    /// What it wrote to standard error, up to the limit.
+    /// Truncated to the output limit.
     pub stderr: Vec<u8>,
 }
 
-/// When a process was started, field 22 of its /proc/PID/stat (proc(5)).
+/// A process's start time: field 22 of /proc/PID/stat (proc(5)).
 pub(crate) fn started(pid: i32) -> io::Result<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/stat"))?;
     text.rsplit_once(')')
@@ -56,7 +55,7 @@ pub(crate) fn started(pid: i32) -> io::Result<u64> {
         .ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "unknown format of /proc/PID/stat"))
 }
 
-/// What one output has said so far. Reading stops with the process, whoever else holds the pipe.
+/// The output collected from one stream. Reading stops when the process exits, even if others hold the pipe.
 struct Output<R> {
     reader: R,
     bytes: Vec<u8>,
@@ -81,12 +80,12 @@ impl<R: AsyncRead + Unpin> Output<R> {
     }
 
     async fn drain(&mut self) {
-        // What the process wrote is in the pipe; a child of it that lives on does not keep us.
+        // The process's output is already in the pipe. Do not wait for children that outlive it.
         while self.open && tokio::time::timeout(Duration::from_millis(20), self.read_some()).await.is_ok() {}
     }
 }
 
-/// What the helper of a further process is told. `pid` is the container's first process.
+/// Builds the request for the exec helper. `pid` is the container's first process.
 pub(crate) fn request(
     launcher: &Launcher,
     record: &Record,
@@ -101,7 +100,7 @@ pub(crate) fn request(
         working_dir: config.working_dir.clone().or_else(|| container.working_dir.clone()),
         privileged: config.privileged || container.privileged,
         tty: config.tty,
-        // A process beside the first has the limits that the container's other processes have, not its OOM score.
+        // An exec inherits the container's resource limits but not its OOM score.
         ..container.clone()
     };
     for (name, value) in launcher.link_variables(record).iter().filter_map(|entry| entry.split_once('=')) {
@@ -117,7 +116,7 @@ pub(crate) fn request(
     let filter = launcher.filter_of(&adjusted).map_err(|source| ExecError::Filter { id: id.clone(), source })?;
     let first = launcher.process_of(id).map_err(|source| ExecError::Shim {
         id: id.clone(),
-        what: "read what confines the processes",
+        what: "read the confinement settings",
         source,
     })?;
     let arguments = config.arguments.clone();
@@ -129,7 +128,7 @@ pub(crate) fn request(
         Some(runtime) => {
             let process = super::oci::further_process(&process).map_err(|error| ExecError::Shim {
                 id: id.clone(),
-                what: "describe a command",
+                what: "build the command's specification",
                 source: error.into(),
             })?;
             Some(OciExec { runtime, process })
@@ -219,7 +218,7 @@ pub(crate) async fn run(
     };
     stdout.drain().await;
     stderr.drain().await;
-    // The helper kills the command when the connection closes, and ends; the runtime reaps it.
+    // When the connection closes, the helper kills the command and exits. The async runtime reaps it.
     drop(conversation);
     let _ = tokio::time::timeout(Duration::from_secs(5), child.wait()).await;
     Ok(ExecOutcome { code, stdout: stdout.bytes, stderr: stderr.bytes })

@@ -5,14 +5,14 @@ use std::net::IpAddr;
 
 use crate::config::ContainerConfig;
 
-/// What the networks say about a container.
+/// A container's network settings, as inputs to these files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Surroundings {
     /// Its own addresses.
     pub addresses: Vec<IpAddr>,
     /// The host's address as the container sees it.
     pub gateway: Option<IpAddr>,
-    /// Name servers of the networks; empty: the host's.
+    /// The networks' nameservers. If empty, the host's are used.
     pub name_servers: Vec<IpAddr>,
 }
 
@@ -64,7 +64,7 @@ fn own_names(hostname: &str, config: &ContainerConfig) -> String {
     }
 }
 
-/// A container's `/etc/hosts` with one more address of its own.
+/// Adds one of the container's own addresses to its `/etc/hosts`.
 #[must_use]
 pub fn hosts_with(text: &str, hostname: &str, config: &ContainerConfig, address: IpAddr) -> String {
     let mut text = hosts_without(text, address);
@@ -75,15 +75,15 @@ pub fn hosts_with(text: &str, hostname: &str, config: &ContainerConfig, address:
     text
 }
 
-/// A container's `/etc/hosts` without the lines of an address.
+/// Removes an address's lines from a container's `/etc/hosts`.
 #[must_use]
 pub fn hosts_without(text: &str, address: IpAddr) -> String {
     let is_of = |line: &str| line.split_whitespace().next().and_then(|word| word.parse().ok()) == Some(address);
     text.split_inclusive('\n').filter(|line| !is_of(line)).collect()
 }
 
-/// `/etc/resolv.conf`. `host` is the host's own, or that of systemd-resolved behind it. Name servers on the host's
-/// loopback cannot be reached from another network namespace and are left out.
+/// Generates `/etc/resolv.conf`. `host` is the host's file, or systemd-resolved's upstream file. Loopback nameservers
+/// are omitted, since another network namespace cannot reach them.
 #[must_use]
 pub fn resolv_conf(host: &str, config: &ContainerConfig, around: &Surroundings, own_network: bool) -> String {
     let words = |key: &str| -> Vec<String> {
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn on_the_hosts_network_it_is_the_hosts_file() {
+    fn host_network_uses_the_host_file() {
         let extra_hosts = vec![("db".to_owned(), "10.1.1.1".to_owned())];
         let config = ContainerConfig { extra_hosts, ..ContainerConfig::default() };
         let host = "127.0.0.1\tlocalhost\n10.0.0.5\tmachine";
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_comes_and_goes() {
+    fn address_is_added_and_removed() {
         let config = ContainerConfig::default();
         let text = hosts_with("127.0.0.1\tlocalhost\n10.1.1.1 own", "web", &config, address("10.2.0.2"));
         assert_eq!(text, "127.0.0.1\tlocalhost\n10.1.1.1 own\n10.2.0.2\tweb\n");
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn name_servers_on_the_loopback_of_the_host_are_left_out() {
+    fn loopback_nameservers_are_omitted() {
         let host = "# made by somebody\nnameserver 127.0.0.53\nnameserver 10.0.0.2\nsearch a b\noptions edns0\n";
         let config = ContainerConfig::default();
         let around = Surroundings::default();

@@ -7,37 +7,36 @@ use stack_oci::{Health, Healthcheck, ImageDefaults};
 
 use crate::config::ContainerConfig;
 
-/// What is known of a container's health.
+/// A container's health status and recent probes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HealthState {
-    /// The verdict.
     pub health: Health,
-    /// Failed probes in a row.
+    /// Consecutive failed probes.
     pub failing_streak: u32,
-    /// What the newest probe said, at most 4096 bytes of it.
+    /// The latest probe's output, truncated to 4096 bytes.
     pub last_output: String,
-    /// The newest probes, the last one last.
+    /// The most recent probes, oldest first.
     #[serde(default)]
     pub log: Vec<ProbeOutcome>,
 }
 
-/// How one probe ended.
+/// The result of one probe.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProbeOutcome {
     /// Nanoseconds since the Unix epoch.
     pub started_at: u64,
     /// Nanoseconds since the Unix epoch.
     pub finished_at: u64,
-    /// The exit code; -1 when it took too long or could not be run.
+    /// The exit code; -1 if it timed out or could not be run.
     pub code: i32,
-    /// What it said, at most 4096 bytes of it.
+    /// Truncated to 4096 bytes.
     pub output: String,
 }
 
-/// The number of probes that are remembered.
+/// The number of probe results to keep.
 const REMEMBERED: usize = 5;
 
-/// How a container is probed.
+/// A container's effective health check settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Probe {
     pub arguments: Vec<String>,
@@ -48,7 +47,7 @@ pub(crate) struct Probe {
     pub start_interval: Duration,
 }
 
-/// The probe of a container; `None` when it has none. Fields that the container leaves open are the image's.
+/// A container's probe, if it has one. Unset fields come from the image.
 pub(crate) fn probe(config: &ContainerConfig, image: &ImageDefaults) -> Option<Probe> {
     let empty = Healthcheck::default();
     let own = config.healthcheck.as_ref().unwrap_or(&empty);
@@ -58,7 +57,7 @@ pub(crate) fn probe(config: &ContainerConfig, image: &ImageDefaults) -> Option<P
         None | Some("NONE") => return None,
         Some("CMD") => test[1..].to_vec(),
         Some("CMD-SHELL") => vec!["/bin/sh".to_owned(), "-c".to_owned(), test[1..].join(" ")],
-        // The oldest images say the arguments alone.
+        // Very old images list only the arguments.
         Some(_) => test.clone(),
     };
     if arguments.is_empty() {
@@ -83,7 +82,7 @@ impl HealthState {
         Self { health: Health::Starting, failing_streak: 0, last_output: String::new(), log: Vec::new() }
     }
 
-    /// After a probe that began `since_start` after the container.
+    /// The state after a probe that began `since_start` after the container started.
     pub(crate) fn after(&self, probe: &Probe, since_start: Duration, outcome: ProbeOutcome) -> Self {
         let succeeded = outcome.code == 0;
         let last_output = outcome.output.clone();
@@ -121,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn the_containers_own_settings_come_first() {
+    fn container_settings_override_the_image() {
         let image = ImageDefaults {
             healthcheck: Some(Healthcheck { retries: Some(7), ..test_of(&["CMD-SHELL", "wget -q localhost"]) }),
             ..ImageDefaults::default()
@@ -166,7 +165,7 @@ mod tests {
         assert_eq!(state.health, Health::Unhealthy);
         let state = state.after(&probe, at(6), ended(0));
         assert_eq!(state.health, Health::Healthy);
-        // The last ones are remembered.
+        // Only the most recent probes are kept.
         assert_eq!(state.log.iter().map(|one| one.code).collect::<Vec<_>>(), [1, 0, 1, 1, 0]);
         assert_eq!(state.last_output, "ended with 0");
     }

@@ -35,7 +35,7 @@ impl Roots for ImageRoots {
         let (images, reference) = (self.images.clone(), reference.to_owned());
         let what = format!("find the image {reference}");
         Box::pin(blocking(what.clone(), move || {
-            // An image that is not there may be pulled; whether it is, is the caller's business.
+            // A missing image is retryable, since the caller may pull it.
             let image = images.get(&reference).map_err(|error| refused(what.clone(), true, error))?;
             let defaults = image_defaults(&image.raw_config).map_err(|error| refused(what, false, error))?;
             Ok(RootImage { digest: image.digest.to_string(), defaults })
@@ -55,7 +55,7 @@ impl Roots for ImageRoots {
     ) -> BoxFuture<'a, Result<OverlayDirectories, RootError>> {
         let (images, snapshots) = (self.images.clone(), self.snapshots.clone());
         let (id, digest) = (id.to_owned(), digest.to_owned());
-        let what = format!("make a snapshot of the image {digest}");
+        let what = format!("create a snapshot of the image {digest}");
         Box::pin(blocking(what.clone(), move || {
             match snapshots.get(&id) {
                 Ok(mount) => return Ok(mount.into()),
@@ -63,7 +63,7 @@ impl Roots for ImageRoots {
                 Err(error) => return Err(refused(what, true, error)),
             }
             let image = images.get(&digest).map_err(|error| refused(what.clone(), true, error))?;
-            // Held until the snapshot is there, which then keeps the layers itself.
+            // Hold a lease until the snapshot exists and references the layers itself.
             let _lease = images.lease(&image.digest).map_err(|error| refused(what.clone(), true, error))?;
             images.mount_layers(&image.root_template).map_err(|error| refused(what.clone(), true, error))?;
             snapshots.prepare(&id, &image, size).map(Into::into).map_err(|error| refused(what, true, error))

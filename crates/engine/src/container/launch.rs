@@ -1,5 +1,5 @@
-//! Starts a container, and removes its resources after the end. `preparing` decides, `devices` inspects the host, `attaching`
-//! connects networks.
+//! Starts a container, and releases its resources after it exits. `preparing` plans the start, `devices` inspects the
+//! host, `attaching` connects networks.
 
 mod attaching;
 mod devices;
@@ -43,17 +43,16 @@ pub(crate) use attaching::{as_set, guest_names, name_client};
 use devices::with_device_numbers;
 pub(crate) use preparing::Prepared;
 
-/// The files in a container's directory that it has in its `/etc`.
+/// The files in a container's directory that are mounted into its `/etc`.
 const NETWORK_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
 
-/// What joins containers to networks.
+/// The components that connect containers to networks.
 #[derive(Clone)]
 pub(crate) struct Networking {
-    /// Of this host.
+    /// Host-local networks.
     pub networks: Arc<Networks>,
-    /// Of the cluster.
     pub overlay: Arc<Overlay>,
-    /// Gives addresses on overlay networks, while this host is a member of a cluster.
+    /// Allocates overlay addresses while this host is in a cluster.
     pub access: Arc<Mutex<Option<Arc<dyn OverlayAccess>>>>,
     pub names: Arc<NameServers>,
 }
@@ -64,37 +63,37 @@ impl Networking {
     }
 }
 
-/// What keeps containers from the host.
+/// The components that isolate containers from the host.
 #[derive(Clone)]
 pub(crate) struct Confining {
     pub apparmor: AppArmor,
     pub selinux: Selinux,
-    /// Compiled filters of system calls.
+    /// The directory of compiled seccomp filters.
     pub filters: PathBuf,
-    /// The user namespaces that containers have.
+    /// The user namespace settings for containers.
     pub users: UserNamespaces,
-    /// The reason why this host can give them none.
+    /// Why this host does not support user namespaces, if it does not.
     pub users_refusal: Option<String>,
 }
 
-/// What every start needs.
+/// The shared dependencies of all container starts.
 #[derive(Clone)]
 pub(crate) struct Launcher {
     pub program: ShimProgram,
     pub hierarchies: Arc<Hierarchies>,
     pub networking: Networking,
     pub confining: Confining,
-    /// Directories of device descriptions; the last one takes precedence.
+    /// CDI spec directories; the last one takes precedence.
     pub cdi_directories: Arc<[PathBuf]>,
     pub volumes: Volumes,
     pub records: Records,
     /// `run/containers`.
     pub run: PathBuf,
-    /// In place of the engine's own.
+    /// The configured external runtimes.
     pub runtimes: Runtimes,
 }
 
-/// A container whose program runs.
+/// A started container.
 pub(crate) struct Launched {
     pub pid: i32,
     /// Nanoseconds since the Unix epoch.
@@ -107,20 +106,20 @@ impl Launcher {
         self.run.join(id.as_str())
     }
 
-    /// There while a container is held still for an image of it.
+    /// A marker file that exists while a container is paused for a commit.
     pub fn held_file(&self, id: &ContainerId) -> PathBuf {
         self.run_directory(id).join("held")
     }
 
-    /// The other runtime that a container asks for, if it does.
+    /// The external runtime that a container requests, if any.
     ///
     /// # Errors
-    /// When there is none of that name.
+    /// Fails if no runtime has that name.
     pub fn runtime(&self, id: &ContainerId, config: &ContainerConfig) -> Result<Option<OciRuntime>, SpecError> {
         runtimes::chosen(&self.runtimes, config.runtime.as_deref(), id, &self.run_directory(id))
     }
 
-    /// What another runtime is to make.
+    /// Writes the OCI bundle for an external runtime.
     fn write_bundle(&self, record: &Record, prepared: &Prepared) -> Result<(), StartError> {
         let Some(runtime) = &prepared.launch.runtime else { return Ok(()) };
         let id = &record.id;
@@ -136,7 +135,7 @@ impl Launcher {
         })
     }
 
-    /// Puts other limits in force for a container that runs.
+    /// Applies new limits to a running container.
     pub fn limit(&self, record: &Record, resources: &Resources) -> Result<(), ChangeError> {
         let id = &record.id;
         let resources = with_device_numbers(id, resources)
@@ -146,20 +145,21 @@ impl Launcher {
         cgroup::change(&plan).map_err(|source| ChangeError::Limit { id: id.clone(), source })
     }
 
-    /// The filter for a further process in a container.
+    /// The seccomp filter for an exec in a container.
     pub fn filter_of(&self, config: &ContainerConfig) -> Result<Option<PathBuf>, seccomp::FilterError> {
         let capabilities = capability::resolve(&config.cap_add, &config.cap_drop, config.privileged).unwrap_or(0);
         let filter = chosen_filter(config, capabilities)?;
         filter.map(|filter| seccomp::cached(&self.confining.filters, &filter)).transpose()
     }
 
-    /// How the first process of a container that runs was started, whatever this host would give it now.
+    /// The settings that a running container's first process was started with, even if this host would now choose
+    /// others.
     pub fn process_of(&self, id: &ContainerId) -> io::Result<Process> {
         let launch: Launch = serde_json::from_slice(&fs::read(self.run_directory(id).join(LAUNCH_FILE))?)?;
         Ok(launch.process)
     }
 
-    /// The filter of a container's first process, before it is compiled.
+    /// The uncompiled seccomp filter of a container's first process.
     pub fn uncompiled_filter_of(&self, record: &Record) -> Result<Option<seccomp::Filter>, StartError> {
         let config = &record.config;
         let capabilities = capability::resolve(&config.cap_add, &config.cap_drop, config.privileged).unwrap_or(0);
@@ -167,7 +167,7 @@ impl Launcher {
             .map_err(|source| StartError::Filter { id: record.id.clone(), source: source.into() })
     }
 
-    /// Makes what was decided, up to the running program. After a failure [`Launcher::clear`] takes away what there is.
+    /// Executes a prepared start until the program runs. After a failure, call [`Launcher::clear`].
     pub async fn execute(
         &self,
         record: &Record,
@@ -183,7 +183,7 @@ impl Launcher {
         write_files(&run, &state, &prepared.launch, self.records.exit_file(id))
             .map_err(failed("write its launch document"))?;
         if let Some(labels) = record.selinux.as_ref().filter(|_| self.confining.selinux.is_labelling()) {
-            // Containers that share its network share them.
+            // Use the shared label, since containers that join its network mount these files too.
             for name in NETWORK_FILES {
                 relabel(&state.join(name), &labels.shared_mount(), true)
                     .map_err(|source| StartError::Relabel { id: id.clone(), source })?;
@@ -196,7 +196,7 @@ impl Launcher {
         let groups = tokio::task::spawn_blocking(move || cgroup::make(&plan))
             .await
             .map_err(io::Error::other)
-            .map_err(failed("make its control groups"))?;
+            .map_err(failed("create its cgroups"))?;
         notes.extend(groups.map_err(|source| StartError::Cgroup { id: id.clone(), source })?);
         crash_point!("start.groups");
         phases.done("groups");
@@ -204,13 +204,13 @@ impl Launcher {
         crash_point!("start.spawned");
         phases.done("spawn");
         let mut conversation = match Shim::connect(&run).await {
-            // It could not make the container, and was quicker than we are: it has left on record why.
+            // The shim failed and exited before we connected. Its exit record has the reason.
             Err(error) if shim::is_absent(&error) || shim::is_gone(&error) => {
                 return Err(self.shim_refused(record, None));
             }
             result => result.map_err(failed("reach its shim"))?,
         };
-        let created = conversation.ask(&Request::Describe).await.map_err(failed("ask its shim"))?;
+        let created = conversation.ask(&Request::Describe).await.map_err(failed("query its shim"))?;
         let pid = match created {
             Some(Response::State(State::Created { pid })) => pid,
             other => return Err(self.shim_refused(record, other.as_ref())),
@@ -219,7 +219,7 @@ impl Launcher {
         phases.done("make");
         let around = match self.attach(record, pid, &mut conversation).await {
             Ok(around) => around,
-            // Without its shim nothing can be attached: that is the reason then, whatever was missed first.
+            // If the shim died, that is the real cause of the attach error.
             Err(error) => match conversation.ask(&Request::Describe).await {
                 Ok(Some(Response::State(State::Created { .. }))) => return Err(error),
                 Ok(answer) => return Err(self.shim_refused(record, answer.as_ref())),
@@ -230,9 +230,9 @@ impl Launcher {
         phases.done("network");
         self.fill_network_files(record, &around).map_err(failed("write its network files"))?;
         crash_point!("start.network_files");
-        // Before its first word.
+        // Connect clients before the program produces any output.
         waiting.connect(run.clone()).await;
-        match conversation.ask(&Request::Start).await.map_err(failed("ask its shim"))? {
+        match conversation.ask(&Request::Start).await.map_err(failed("query its shim"))? {
             Some(Response::State(State::Running { pid, started_at })) => {
                 crash_point!("start.running");
                 phases.done("program");
@@ -242,7 +242,7 @@ impl Launcher {
         }
     }
 
-    /// What a shim's answer, or its end, means.
+    /// Converts a shim's response, or its exit, to an error.
     fn shim_refused(&self, record: &Record, answer: Option<&Response>) -> StartError {
         let id = record.id.clone();
         if let Some(Response::Failed(failure)) = answer {
@@ -255,15 +255,16 @@ impl Launcher {
             .ok()
             .map(|text| text.trim().chars().take(500).collect::<String>())
             .filter(|text| !text.is_empty())
-            .unwrap_or_else(|| "it ended, or was killed, before the container was ready".to_owned());
+            .unwrap_or_else(|| "it exited or was killed before the container was ready".to_owned());
         StartError::Shim { id, what: "start its shim", source: io::Error::other(complaint) }
     }
 
-    /// Takes away what a start made on the host, running or not. Everything is tried; every failure is told.
+    /// Releases everything that a start created on the host, whether or not the container is running. Attempts every
+    /// step and returns all failures.
     pub async fn clear(&self, id: &ContainerId, cgroups: &Cgroups) -> Vec<String> {
         let mut failures = Vec::new();
         let groups = cgroups.clone();
-        // First the processes: a network namespace that nobody is in goes with its links.
+        // Kill the processes first: an empty network namespace is destroyed along with its links.
         let removal = tokio::task::spawn_blocking(move || {
             cgroup::kill_all(&groups);
             cgroup::remove(&groups)
@@ -282,7 +283,7 @@ impl Launcher {
         if let Err(error) = self.networking.overlay.detach_all(id.as_str()).await {
             failures.push(full_text(&error));
         }
-        // Nobody else gets its addresses before they are gone from here.
+        // Release its addresses only after they are gone from this host.
         if let Some(asked) = self.networking.access() {
             asked.leave(id.as_str(), None);
         }
@@ -299,8 +300,8 @@ impl Launcher {
     }
 }
 
-/// What a further process is confined by beside one with that: our own profile lets it be under it at once, another one may
-/// only be for programs.
+/// The AppArmor confinement for an exec. The default profile can be applied immediately, but a custom one may only
+/// allow applying it on exec.
 pub(super) fn confinement_beside(confinement: Option<Confinement>) -> Option<Confinement> {
     confinement.map(|confinement| Confinement {
         moment: if confinement.profile == DEFAULT_PROFILE {
@@ -312,7 +313,7 @@ pub(super) fn confinement_beside(confinement: Option<Confinement>) -> Option<Con
     })
 }
 
-/// The filter of a container's system calls, before it is compiled.
+/// A container's uncompiled seccomp filter.
 pub(crate) fn chosen_filter(
     config: &ContainerConfig,
     capabilities: u64,
@@ -330,7 +331,7 @@ fn write_files(run: &Path, state: &Path, launch: &Launch, exit_file: PathBuf) ->
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    // Whatever an earlier start left there is of no use.
+    // Remove leftovers from an earlier start.
     match fs::remove_dir_all(run) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
@@ -338,7 +339,7 @@ fn write_files(run: &Path, state: &Path, launch: &Launch, exit_file: PathBuf) ->
     fs::DirBuilder::new().mode(0o700).create(run)?;
     fs::create_dir(run.join("root"))?;
     for name in NETWORK_FILES {
-        // Readable for every user in the container, but only mounted there: the directory is root's alone.
+        // World-readable for the container's users. On the host, only root can access the directory.
         fs::OpenOptions::new().create(true).append(true).mode(0o644).open(state.join(name))?;
     }
     let file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(run.join(LAUNCH_FILE))?;

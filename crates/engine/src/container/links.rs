@@ -1,4 +1,4 @@
-//! Pure. Links on the default network, which has no name server: entries of `/etc/hosts` and variables.
+//! Pure. Legacy links on the default network, which has no DNS server: `/etc/hosts` entries and environment variables.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,7 @@ use super::spec::hostname;
 use crate::config::{ContainerConfig, ContainerId};
 use stack_oci::ImageDefaults;
 
-/// The other end of a link.
+/// A linked container.
 #[derive(Debug, Clone, Copy)]
 pub struct Linked<'a> {
     /// Its name in the linking container.
@@ -18,7 +18,7 @@ pub struct Linked<'a> {
 }
 
 impl Linked<'_> {
-    /// The names of its line in `/etc/hosts`.
+    /// The names for its line in `/etc/hosts`.
     pub fn names(&self) -> String {
         let mut names = vec![self.alias.to_owned()];
         for name in [Some(hostname(self.id, self.config)), self.config.name.clone()].into_iter().flatten() {
@@ -29,7 +29,7 @@ impl Linked<'_> {
         names.join(" ")
     }
 
-    /// The ports that it serves, in order.
+    /// Its exposed ports, in order.
     fn ports(&self) -> Vec<(u16, &str)> {
         let said = self.image.exposed_ports.iter().chain(&self.config.exposed_ports);
         let mut ports: Vec<(u16, &str)> = said
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_link_is_known_by_names_and_variables() {
+    fn link_provides_names_and_variables() {
         let id: ContainerId = "0123456789abcdef".parse().unwrap();
         let config = ContainerConfig {
             name: Some("db1".to_owned()),

@@ -1,4 +1,4 @@
-//! Containers. `spec` decides (pure), `launch` starts them, with one `stack-shim` each, and `record` stores them.
+//! Containers. `spec` holds the pure logic, `launch` starts them, with one `stack-shim` each, and `record` stores them.
 
 mod attach;
 mod errors;
@@ -59,144 +59,130 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-/// A container as it is now.
+/// A snapshot of a container.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Container {
     /// Unique on the host.
     pub id: ContainerId,
-    /// For people.
     pub name: String,
-    /// The image's and its own.
+    /// The image's labels merged with the container's.
     pub labels: std::collections::BTreeMap<String, String>,
-    /// Of the image's manifest.
+    /// The digest of the image's manifest.
     pub image_digest: String,
-    /// Of the manifests of images that are mounted in it, by where they are mounted.
+    /// The manifest digests of mounted images, by mount target.
     pub mounted_images: std::collections::BTreeMap<String, String>,
-    /// As it was asked for.
     pub config: ContainerConfig,
     /// Milliseconds since the Unix epoch.
     pub created_at: u64,
-    /// Where it is in its life.
     pub state: ContainerState,
     /// `None` when it has no health check.
     pub health: Option<HealthState>,
-    /// On its networks.
+    /// Its addresses on all networks.
     pub addresses: Vec<IpAddr>,
-    /// Ports that are published now.
+    /// The currently published ports.
     pub ports: Vec<crate::network::PortBinding>,
     /// How often it was started.
     pub starts: u64,
-    /// How often its policy has started it again since somebody did.
+    /// Restarts by policy since the last manual start.
     pub restarts: u32,
     /// Its processes are frozen.
     pub paused: bool,
-    /// It has ended, and will be started again.
+    /// It has exited and is waiting to be restarted.
     pub restarting: bool,
-    /// The end of the last run before the newest start. A start that failed is no run.
+    /// How the run before the latest start ended. Failed starts do not count as runs.
     pub previous_run: Option<ExitStatus>,
-    /// Its labels of SELinux, where containers have some.
+    /// Set if this host labels containers.
     pub selinux: Option<crate::selinux::SelinuxLabels>,
-    /// What could not be had on this host and is done without.
+    /// Warnings about settings that this host could not apply.
     pub notes: Vec<String>,
 }
 
 impl Container {
-    /// The images that it needs, by their digests: the one that it was made of, and those that are mounted in it.
+    /// The digests of the images that it uses: its own and any mounted ones.
     pub fn images(&self) -> impl Iterator<Item = &str> {
         std::iter::once(self.image_digest.as_str()).chain(self.mounted_images.values().map(String::as_str))
     }
 
-    /// Whether it needs the image with this digest.
+    /// Whether it uses the image with this digest.
     #[must_use]
     pub fn needs_image(&self, digest: &str) -> bool {
         self.images().any(|own| own == digest)
     }
 }
 
-/// Where a container is in its life.
+/// A container's lifecycle state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ContainerState {
     /// Never started.
     Created,
-    /// On its way.
     Starting,
-    /// Its program runs.
     Running {
         /// On the host.
         pid: i32,
         /// Milliseconds since the Unix epoch.
         started_at: u64,
     },
-    /// It has ended, or could not be started.
+    /// It has exited, or failed to start.
     Exited(ExitStatus),
-    /// Being removed.
     Removing,
 }
 
-/// How a container ended.
+/// How a container exited.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExitStatus {
-    /// The exit code; 128 and the number after a signal; 125 to 128 as Docker has them when it could not be started.
+    /// The exit code: 128 plus the signal number after a signal, or 125 to 128 as in Docker if it failed to start.
     pub code: i32,
-    /// The signal that ended it.
+    /// The signal that killed it.
     pub signal: Option<i32>,
-    /// The kernel killed a process of it for want of memory.
+    /// One of its processes was OOM-killed.
     pub oom: bool,
     /// Milliseconds since the Unix epoch.
     pub started_at: Option<u64>,
     /// Milliseconds since the Unix epoch.
     pub finished_at: u64,
-    /// Why it could not be started, or why the code is not known.
+    /// Why it failed to start, or why the code is unknown.
     pub error: Option<String>,
 }
 
-/// What an event says of its container, also when that is gone.
+/// The container details in an event, which remain available after it is removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct EventSubject {
-    /// For people.
     pub name: String,
-    /// The image as it was asked for.
+    /// The image as requested.
     pub image: String,
-    /// The image's labels and its own.
+    /// The image's labels merged with the container's.
     pub labels: std::collections::BTreeMap<String, String>,
 }
 
-/// What happened.
+/// The type of a container event.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum EventKind {
-    /// It was made.
     Created,
-    /// Its program runs.
     Started,
-    /// It has ended or could not be started.
+    /// It exited, or failed to start.
     Exited(ExitStatus),
     /// Its health changed.
     Health(Health),
-    /// It is gone.
     Removed,
-    /// Somebody sent it a signal.
+    /// A client sent it a signal.
     Killed {
-        /// The signal's number.
         signal: i32,
     },
-    /// Somebody has stopped it.
+    /// A client stopped it.
     Stopped,
-    /// Somebody has stopped and started it.
+    /// A client restarted it.
     Restarted,
-    /// Its processes are frozen.
     Paused,
-    /// They go on.
     Unpaused,
-    /// It has another name.
     Renamed {
-        /// The one before.
+        /// The previous name.
         before: String,
     },
-    /// Its limits or its policy were changed.
+    /// Its limits or restart policy changed.
     Updated,
-    /// Files of it were copied out.
+    /// Files were copied out of it.
     Archived,
     /// Files were copied into it.
     Extracted,
@@ -204,49 +190,41 @@ pub enum EventKind {
     Exported,
     /// Its processes were listed.
     Top,
-    /// An image was made of it.
+    /// It was committed to an image.
     Committed {
-        /// The image's identifier.
         image: String,
-        /// What the image was called.
+        /// The name given to the image.
         name: String,
     },
-    /// A client is attached to its streams.
+    /// A client attached to its streams.
     Attached,
-    /// A client has left them by its detach keys.
+    /// A client detached with its detach keys.
     Detached,
-    /// Its terminal has another size.
     Resized(TerminalSize),
-    /// A further process of it was made.
     ExecCreated {
-        /// Id of the exec.
         exec: ExecId,
         /// The program and its arguments.
         command: String,
     },
-    /// A further process of it runs.
     ExecStarted {
-        /// Id of the exec.
         exec: ExecId,
         /// The program and its arguments.
         command: String,
     },
-    /// A client has left the streams of a further process by its detach keys.
+    /// A client detached from an exec with its detach keys.
     ExecDetached {
-        /// Id of the exec.
         exec: ExecId,
     },
-    /// A further process of it has ended.
     ExecEnded {
-        /// Id of the exec.
         exec: ExecId,
-        /// The exit code, where it is known.
+        /// The exit code, if known.
         code: Option<i32>,
     },
 }
 
 impl ExitStatus {
-    /// Whether the program was never executed. An end that no shim recorded lacks the start time too, but has code 137.
+    /// Whether the program was never executed. An exit without a shim record also lacks the start time, but has code
+    /// 137.
     #[must_use]
     pub fn is_failed_start(&self) -> bool {
         self.started_at.is_none() && (126..=128).contains(&self.code)

@@ -1,4 +1,4 @@
-//! The files `hosts`, `hostname` and `resolv.conf` of a container: written at its start, updated at run time.
+//! A container's `hosts`, `hostname` and `resolv.conf` files: written at start, updated at run time.
 
 use std::fs;
 use std::io;
@@ -14,17 +14,17 @@ use crate::dns::{ResolverFile, ResolverOverrides, container_resolver_file};
 use crate::network::USUAL_NETWORK;
 
 impl Launcher {
-    /// Writes them for a start.
+    /// Writes the files for a start.
     pub(super) fn fill_network_files(&self, record: &Record, around: &Surroundings) -> io::Result<()> {
         let (id, config) = (&record.id, &record.config);
         let state = self.records.directory(id);
         let hostname = spec::hostname(id, config);
         let own_network = config.network_mode != NetworkMode::Host;
-        // In place: the files are mounted already.
+        // Write in place, since the files are already mounted.
         let mut linked = config.clone();
         self.each_link(config, |link, _| linked.extra_hosts.push((link.names(), link.address.to_string())));
         let hosts = match fs::read_to_string("/etc/hosts") {
-            // A host without the file has no names to give.
+            // Falls back to the generated file if the host has none.
             Ok(host) if !own_network => files::hosts_of_host(&host, &linked),
             _ => files::hosts(&hostname, &linked, around),
         };
@@ -38,7 +38,7 @@ impl Launcher {
         fs::write(state.join("resolv.conf"), resolver_file)
     }
 
-    /// The variables that tell a container of those that it is linked to on the usual network.
+    /// The environment variables for a container's links on the default network.
     pub(super) fn link_variables(&self, record: &Record) -> Vec<String> {
         let own = record.config.name.clone().unwrap_or_else(|| record.id.to_string());
         let mut all = Vec::new();
@@ -52,7 +52,7 @@ impl Launcher {
         all
     }
 
-    /// Tells every address of every container that one is linked to, and the network that it is on.
+    /// Calls `tell` for every address of every linked container, with its network.
     fn each_link(&self, config: &ContainerConfig, mut tell: impl FnMut(Linked<'_>, &str)) {
         for (other, alias) in &config.links {
             let Some(record) = self.records.read(other) else { continue };
@@ -65,8 +65,8 @@ impl Launcher {
         }
     }
 
-    /// The network files of a container that runs and has got more addresses, and perhaps its first name server. What the
-    /// container itself wrote into them stays.
+    /// Updates the network files of a running container that gained addresses, and possibly its first DNS server. Keeps
+    /// the container's own edits.
     pub fn fill_joined(&self, record: &Record, addresses: &[IpAddr], newly_served: bool) -> io::Result<()> {
         let state = self.records.directory(&record.id);
         let path = state.join("hosts");
@@ -82,7 +82,7 @@ impl Launcher {
         Ok(())
     }
 
-    /// Takes the addresses that a container has no more out of its hosts file.
+    /// Removes released addresses from a container's hosts file.
     pub fn forget_addresses(&self, id: &ContainerId, addresses: &[IpAddr]) -> io::Result<()> {
         let path = self.records.directory(id).join("hosts");
         let mut hosts = fs::read_to_string(&path)?;
@@ -93,13 +93,14 @@ impl Launcher {
     }
 }
 
-/// The resolver file of a container that has a name server of ours.
+/// The resolv.conf of a container that uses the embedded DNS server.
 fn served_resolver_file(config: &ContainerConfig) -> String {
     let own = ResolverOverrides { search: config.dns_search.clone(), options: config.dns_options.clone() };
     container_resolver_file(&ResolverFile::parse(&host_resolv_conf()), &own)
 }
 
-/// The host's resolver settings; behind systemd-resolved the real ones, because its own address is the host's alone.
+/// The host's resolver settings. With systemd-resolved, returns its upstream servers, since its stub address only works
+/// on the host.
 fn host_resolv_conf() -> String {
     let text = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
     if text.contains("nameserver 127.0.0.53") {

@@ -12,56 +12,47 @@ use crate::config::{BlkioLimit, Resources};
 use crate::confinement::capability;
 use crate::seccomp::{Action, Comparison, Filter};
 
-/// Where control groups are mounted.
+/// The cgroup mountpoint.
 const GROUPS: &str = "/sys/fs/cgroup";
 
-/// The version that all runtimes know.
+/// The version that all runtimes accept.
 const UNDERSTOOD_BY_ALL: &str = "1.0.2";
 
-/// What such a document cannot say.
+/// A setting that the OCI specification cannot express.
 #[derive(Debug, thiserror::Error)]
 pub enum OciError {
-    /// Only whoever has the image can look the name up.
-    #[error("user or group `{name}` has no number: the specification takes numbers only, so name it by its number")]
-    Name {
-        /// Its name.
-        name: String,
-    },
-    /// A directory within a volume, which is found without leaving the volume.
-    #[error("the mount at {target} is a part of its volume, which the specification cannot say safely")]
-    Subpath {
-        /// The address or path that was used.
-        target: String,
-    },
-    /// The kernel maps owners of its layers while they are mounted.
+    /// Names can only be resolved with the image mounted.
+    #[error("user or group `{name}` is not numeric: the OCI specification only takes ids, so specify it by number")]
+    Name { name: String },
+    /// A volume subpath must be resolved without escaping the volume.
+    #[error("the mount at {target} uses a volume subpath, which the OCI specification cannot express safely")]
+    Subpath { target: String },
+    /// Its layers need idmapped mounts.
     #[error(
-        "a container with a user namespace cannot be described, as its layers are mounted with other owners: leave it out"
+        "a container with a user namespace cannot be described, because its layers need idmapped mounts: disable \
+         the user namespace"
     )]
     Users,
-    /// The small init process is the shim's own.
-    #[error("a container with an init process cannot be described: leave `init` out")]
+    /// The init process is part of the shim.
+    #[error("a container with an init process cannot be described: remove `init`")]
     Init,
-    /// A limit of a block device whose numbers are not known.
-    #[error("the block device {device} is not given by its numbers")]
-    Device {
-        /// The device.
-        device: String,
-    },
+    #[error("the block device {device} is not specified by its device numbers")]
+    Device { device: String },
     /// A runtime takes one path for all hierarchies.
     #[error(
-        "its control groups have different paths in different hierarchies: give `cgroup_parent` as an absolute path in the daemon's configuration"
+        "its cgroup path differs between hierarchies: set `cgroup_parent` to an absolute path in the daemon's \
+         configuration"
     )]
     Groups,
-    /// What was made is no such document.
     #[error("the document does not follow the specification")]
     Document(#[from] serde_json::Error),
 }
 
-/// The document. `resources` names block devices by their numbers, `8:0`; `filter` is what `launch.process.seccomp` was
-/// compiled from.
+/// Builds the OCI specification. `resources` must name block devices by number (`8:0`); `filter` is the source of
+/// `launch.process.seccomp`.
 ///
 /// # Errors
-/// What cannot be said in it.
+/// Fails if a setting cannot be expressed.
 pub fn runtime_spec(
     launch: &Launch,
     resources: &Resources,
@@ -71,11 +62,11 @@ pub fn runtime_spec(
     whole(launch, resources, rules, filter, Users::ByNumber)
 }
 
-/// The `config.json` of a bundle, for a runtime that is called at once: whoever calls it still has to say who the user is.
-/// `groups` is the path of its control groups in every hierarchy.
+/// The `config.json` of a bundle that a runtime runs right away. The shim still has to fill in the user. `groups` is
+/// the cgroup path in every hierarchy.
 ///
 /// # Errors
-/// What cannot be said in it.
+/// Fails if a setting cannot be expressed.
 pub(crate) fn bundle(
     launch: &Launch,
     resources: &Resources,
@@ -85,24 +76,24 @@ pub(crate) fn bundle(
 ) -> Result<Value, OciError> {
     let mut document = serde_json::to_value(whole(launch, resources, rules, filter, Users::Later)?)?;
     document["linux"]["cgroupsPath"] = groups.into();
-    // Older runtimes refuse a document of a version that they do not know, whatever is in it.
+    // Older runtimes reject unknown versions, regardless of the content.
     document["ociVersion"] = UNDERSTOOD_BY_ALL.into();
     Ok(document)
 }
 
-/// A further process of a container, likewise.
+/// The OCI process specification of an exec. The shim fills in the user.
 pub(crate) fn further_process(process: &Process) -> Result<Value, serde_json::Error> {
     let document = process_document(process, None, Users::Later).unwrap_or_default();
     let document: oci_spec::runtime::Process = serde_json::from_value(document)?;
     serde_json::to_value(document)
 }
 
-/// Who looks up what users are called.
+/// How user names are resolved.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Users {
-    /// Nobody: a name is an error.
+    /// Not at all: a name is an error.
     ByNumber,
-    /// Somebody who has the image: it is root until then.
+    /// By the shim, which has the image. Root is the placeholder.
     Later,
 }
 
@@ -204,7 +195,7 @@ fn process_document(process: &Process, size: Option<TerminalSize>, users: Users)
 fn capabilities(process: &Process, users: Users) -> Value {
     let names = |set| capability::names(set).map(|name| format!("CAP_{name}")).collect::<Vec<_>>();
     let sets = process.capabilities;
-    // Another user than root has them effective only through the ambient set.
+    // A non-root user only gets effective capabilities through the ambient set.
     let is_root = users == Users::Later || matches!(process.user.split(':').next(), None | Some("" | "0" | "root"));
     json!({
         "bounding": names(sets.bounding),
@@ -231,7 +222,7 @@ fn namespaces(launch: &Launch) -> Vec<Value> {
     all
 }
 
-/// The mounts. Runtimes know themselves how the control groups of their host are mounted.
+/// The mounts. Runtimes lay out the cgroup mounts for their host themselves.
 fn mounts(launch: &Launch) -> Result<Vec<Value>, OciError> {
     let mut all = Vec::new();
     let mut has_groups = false;
@@ -294,7 +285,7 @@ fn mount(mount: &Mount) -> Result<Value, OciError> {
             ("bind", format!("/proc/{}/root{path}", peer.pid))
         }
         MountSource::Filesystem { kind, source, options: given, .. } => {
-            // Runtimes add the label of the container's files themselves.
+            // Runtimes add the container's file label themselves.
             let given = given.iter().filter(|(key, _)| key != "context");
             options.extend(given.map(|(key, value)| match value {
                 Some(value) => format!("{key}={value}"),
@@ -319,7 +310,7 @@ fn mount(mount: &Mount) -> Result<Value, OciError> {
     Ok(json!({ "destination": mount.target, "type": kind, "source": source, "options": options }))
 }
 
-/// `8:0` as it is told of a block device.
+/// Parses block device numbers such as `8:0`.
 fn device_numbers(device: &str) -> Result<(i64, i64), OciError> {
     let unknown = || OciError::Device { device: device.to_owned() };
     let (major, minor) = device.split_once(':').ok_or_else(unknown)?;
@@ -339,7 +330,7 @@ fn limits(resources: &Resources, rules: &[DeviceRule]) -> Result<Value, OciError
         }
         entry
     }));
-    // A number of processors is a share of the usual period.
+    // A CPU count becomes a quota of the default period.
     const PERIOD: u64 = 100_000;
     let quota = resources.cpu_quota_us.or_else(|| resources.cpu_limit_millis.map(|millis| millis * PERIOD / 1000));
     let period = resources.cpu_period_us.or_else(|| quota.map(|_| PERIOD));
@@ -408,7 +399,7 @@ fn seccomp(filter: &Filter) -> Value {
                 .conditions
                 .iter()
                 .map(|condition| {
-                    // With a mask, the first value is the mask and the second what must be left.
+                    // For a masked comparison, the first value is the mask and the second the expected result.
                     let (operation, value, second) = match condition.comparison {
                         Comparison::NotEqual => ("SCMP_CMP_NE", condition.value, None),
                         Comparison::Less => ("SCMP_CMP_LT", condition.value, None),
@@ -430,7 +421,7 @@ fn seccomp(filter: &Filter) -> Value {
     })
 }
 
-/// Its name, and the number that belongs to it.
+/// The action's name, and its argument if it has one.
 fn action(action: Action) -> (&'static str, Option<u32>) {
     let positive = |number: i32| u32::try_from(number).ok();
     match action {

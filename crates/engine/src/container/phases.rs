@@ -1,9 +1,9 @@
-//! Duration of the phases of a start, logged at the level `debug`.
+//! Timing of the phases of a start, logged at `debug` level.
 
 use std::fmt;
 use std::time::{Duration, Instant};
 
-/// The phases of one start until now, in order.
+/// The completed phases of one start, in order.
 #[derive(Debug)]
 pub(crate) struct Phases {
     last: Instant,
@@ -15,7 +15,7 @@ impl Phases {
         Self { last: Instant::now(), spans: Vec::new() }
     }
 
-    /// What was done since the phase before has this name.
+    /// Ends the current phase and gives it this name.
     pub fn done(&mut self, name: &'static str) {
         let now = Instant::now();
         self.spans.push((name, now.saturating_duration_since(self.last)));

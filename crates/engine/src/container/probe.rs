@@ -15,7 +15,7 @@ use crate::cgroup::is_frozen;
 /// Probes one container until it is dropped.
 pub(crate) struct Prober {
     task: tokio::task::JoinHandle<()>,
-    /// The number of times that the container was paused.
+    /// How many times the container has been paused.
     pauses: Arc<AtomicU64>,
 }
 
@@ -26,17 +26,18 @@ impl Drop for Prober {
 }
 
 impl Prober {
-    /// The container is about to be paused: a probe that is under way says nothing, even if it ends after the pause.
+    /// Call before pausing the container. The result of a probe in progress is discarded, even if it finishes after the
+    /// pause.
     pub fn note_pause(&self) {
         self.pauses.fetch_add(1, Ordering::SeqCst);
     }
 
-    /// Whether the container has a health check: it has a verdict from its start on.
+    /// Whether the container has a health check, and thus a health status from its start.
     pub fn is_wanted(record: &Record) -> bool {
         probe(&record.config, &record.image).is_some()
     }
 
-    /// `None` when the container has no health check. `report` gets every new state.
+    /// Returns `None` if the container has no health check. `report` receives every new state.
     pub fn start(
         launcher: Launcher,
         record: Arc<Record>,
@@ -54,7 +55,7 @@ impl Prober {
             loop {
                 tokio::time::sleep(state.pause(&settings, began.elapsed())).await;
                 let since_start = began.elapsed();
-                // One that is paused would answer nothing, which says nothing about its health.
+                // A paused container cannot respond, which says nothing about its health.
                 if is_frozen(&record.cgroups) {
                     continue;
                 }
@@ -83,7 +84,7 @@ async fn once(launcher: &Launcher, record: &Record, pid: i32, settings: &Probe) 
     ProbeOutcome { started_at, finished_at: now(), code, output }
 }
 
-/// Pure. In Docker's words, which people and programs look for.
+/// Pure. The timeout message in Docker's wording, which users and programs match.
 fn too_long(timeout: Duration, output: &str) -> String {
     let timeout = match timeout.as_millis() {
         milliseconds @ 0..1000 => format!("{milliseconds}ms"),

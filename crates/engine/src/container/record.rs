@@ -1,4 +1,4 @@
-//! Records of containers on disk: `containers/ID/record.json`, written before any action.
+//! Container records on disk: `containers/ID/record.json`, written before any action.
 
 use std::fs::{self, File};
 use std::io::{self};
@@ -19,13 +19,13 @@ use stack_durable::{Replacement, sync_directory};
 use stack_faults::crash_point;
 use stack_oci::ImageDefaults;
 
-/// How a record's file is called until it is whole.
+/// The prefix of a record file that is still being written.
 const UNNAMED: &str = ".record-";
 
-/// The marks of a container that is being removed, with its own volumes or without.
+/// The marker files of a container that is being removed, and whether each keeps its anonymous volumes.
 const REMOVING: [(&str, bool); 2] = [("removing", false), ("removing-without-volumes", true)];
 
-/// One container. Written by the engine alone.
+/// A container's persistent state. Only the engine writes it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Record {
     pub id: ContainerId,
@@ -33,31 +33,31 @@ pub(crate) struct Record {
     pub image_digest: String,
     pub image: ImageDefaults,
     pub overlay: OverlayDirectories,
-    /// The images that are mounted in it, as they were when it was made.
+    /// The mounted images, as resolved at creation.
     #[serde(default)]
     pub mounted_images: Vec<MountedImage>,
     /// Milliseconds since the Unix epoch.
     pub created_at: u64,
-    /// How often a start was attempted.
+    /// The number of start attempts.
     pub starts: u64,
-    /// How often its policy has started it again since somebody did.
+    /// Restarts by policy since the last manual start.
     #[serde(default)]
     pub restarts: u32,
-    /// Somebody stopped it, so its policy does not start it.
+    /// It was stopped manually, so its restart policy does not apply.
     #[serde(default)]
     pub stopped: bool,
-    /// While it is being removed: volumes that are its own stay. Which of the marks is there says so.
+    /// During removal: keep its anonymous volumes. Stored as the choice of marker file.
     #[serde(skip)]
     pub keeps_volumes: bool,
-    /// The groups of the newest start.
+    /// The cgroups of the latest start.
     pub cgroups: Cgroups,
-    /// The ids of the user namespace that the newest start has; `None`: the host's.
+    /// The user namespace ids of the latest start. `None`: the host's.
     #[serde(default)]
     pub users: Option<IdRange>,
-    /// Its labels of SELinux; `None`: nothing was labelled on this host when it was made or last started.
+    /// `None` if this host did not label containers when it was created or last started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub selinux: Option<SelinuxLabels>,
-    /// The end of the last run before the newest start. A start that failed is no run.
+    /// How the run before the latest start ended. Failed starts do not count as runs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub previous_run: Option<ExitStatus>,
     pub state: RecordedState,
@@ -66,19 +66,19 @@ pub(crate) struct Record {
 /// An image that is mounted in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MountedImage {
-    /// Where, as the configuration says it.
+    /// The mount target, as configured.
     pub target: String,
-    /// Of its manifest.
+    /// The manifest digest.
     pub digest: String,
     /// Its layers, the topmost first.
     pub layers: Vec<PathBuf>,
 }
 
-/// What the engine last intended or learnt.
+/// The last state that the engine intended or observed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum RecordedState {
     Created,
-    /// Its shim knows more.
+    /// The shim has the current state.
     Started,
     Exited(ExitStatus),
     Removing,
@@ -108,14 +108,14 @@ impl Records {
         self.directory(id).join("exit.json")
     }
 
-    /// Makes the directory of a container that is to be: before anything else of it, so that whatever a crash leaves is found.
+    /// Creates a new container's directory. This comes first, so that anything left by a crash can be found.
     pub fn begin(&self, id: &ContainerId) -> Result<(), RecordError> {
         let path = self.directory(id);
         let made = fs::DirBuilder::new().mode(0o700).create(&path);
         made.map_err(|source| RecordError::Disk { what: "make", path, source })
     }
 
-    /// Writes the record of a container, durably.
+    /// Saves a container's record durably.
     pub fn save(&self, record: &Record) -> Result<(), RecordError> {
         let directory = self.directory(&record.id);
         let path = directory.join("record.json");
@@ -136,20 +136,20 @@ impl Records {
         write().map_err(|source| RecordError::Disk { what: "write", path: path.clone(), source })
     }
 
-    /// The record of one container; `None` where it is not there or cannot be read.
+    /// A container's record. `None` if it is missing or unreadable.
     pub fn read(&self, id: &ContainerId) -> Option<Record> {
         let bytes = fs::read(self.directory(id).join("record.json")).ok()?;
         serde_json::from_slice(&bytes).ok()
     }
 
-    /// How the start number `attempt` of a container ended, if its shim has said so.
+    /// The exit record of start number `attempt`, if the shim has written it.
     pub fn exit(&self, id: &ContainerId, attempt: u64) -> Option<ExitRecord> {
         let bytes = fs::read(self.exit_file(id)).ok()?;
         serde_json::from_slice::<ExitRecord>(&bytes).ok().filter(|record| record.attempt == attempt)
     }
 
-    /// Marks a container as being removed. The mark is a name without content, which no crash can tear, and file systems keep
-    /// the order of names: it needs no time of its own to be safe before what is removed next.
+    /// Marks a container as being removed. The marker is an empty file, so a crash cannot tear it. File systems keep
+    /// directory operations in order, so it needs no fsync before the deletions that follow.
     pub fn mark_removing(&self, id: &ContainerId, keeps_volumes: bool) -> Result<(), RecordError> {
         let (name, _) = REMOVING[usize::from(keeps_volumes)];
         let path = self.directory(id).join(name);
@@ -158,7 +158,7 @@ impl Records {
 
     pub fn remove(&self, id: &ContainerId) -> Result<(), RecordError> {
         let path = self.directory(id);
-        // Before the mark: without a record the rest is cleared away.
+        // Remove the record before the marker: a directory without a record is cleaned up on load.
         let record = path.join("record.json");
         match fs::remove_file(&record) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -174,10 +174,11 @@ impl Records {
         }
     }
 
-    /// Everything that is there.
+    /// Loads all records.
     ///
     /// # Errors
-    /// When this process has no means to read, files to open perhaps: that says nothing about the records.
+    /// Fails if this process lacks resources such as file descriptors, which does not mean that the records are
+    /// damaged.
     pub fn load(&self) -> Result<Loaded, RecordError> {
         let disk = |path: &Path, source| RecordError::Disk { what: "read", path: path.to_owned(), source };
         let mut loaded = Loaded::default();
@@ -186,7 +187,7 @@ impl Records {
             let path = directory.join("record.json");
             let id = directory.file_name().and_then(|name| name.to_str()).and_then(|name| name.parse().ok());
             let Some(id) = id else {
-                loaded.warnings.push(format!("{} is not of a container", directory.display()));
+                loaded.warnings.push(format!("{} does not belong to a container", directory.display()));
                 continue;
             };
             let problem = match fs::read(&path) {
@@ -201,8 +202,8 @@ impl Records {
                         loaded.records.push(record);
                         continue;
                     }
-                    Ok(record) => format!("{} is of container {}", path.display(), record.id),
-                    Err(error) => format!("{} cannot be understood: {error}", path.display()),
+                    Ok(record) => format!("{} belongs to container {}", path.display(), record.id),
+                    Err(error) => format!("{} is corrupt: {error}", path.display()),
                 },
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     loaded.unfinished.push(id);
@@ -216,7 +217,7 @@ impl Records {
         Ok(loaded)
     }
 
-    /// Moves what there is of a container out of the way, for whoever wants to look at it: its new place.
+    /// Moves a container's directory aside for inspection. Returns the new path.
     pub fn set_aside(&self, id: &ContainerId, now: u64) -> Result<PathBuf, RecordError> {
         let aside = self.root.with_file_name("containers-damaged");
         let place = aside.join(format!("{id}-{now}"));
@@ -231,7 +232,7 @@ impl Records {
     }
 }
 
-/// Takes away records that a process which was killed had not given their name yet. What could not be removed.
+/// Removes partial records that a killed process left. Returns a warning for each that could not be removed.
 fn sweep_unnamed(directory: &Path) -> Vec<String> {
     let entries = fs::read_dir(directory).into_iter().flatten().filter_map(Result::ok);
     let unnamed = entries.filter(|entry| entry.file_name().as_encoded_bytes().starts_with(UNNAMED.as_bytes()));
@@ -241,24 +242,24 @@ fn sweep_unnamed(directory: &Path) -> Vec<String> {
         .collect()
 }
 
-/// What was found on disk.
+/// The result of loading the records.
 #[derive(Debug, Default)]
 pub(crate) struct Loaded {
     pub records: Vec<Record>,
-    /// Containers without a record: their making, or the end of their removal, was cut short.
+    /// Containers without a record, whose creation or removal was interrupted.
     pub unfinished: Vec<ContainerId>,
-    /// Containers of which nothing more is known than what is wrong with their record.
+    /// Containers with an unusable record, and its error.
     pub damaged: Vec<(ContainerId, String)>,
-    /// What else is wrong.
+    /// Other problems.
     pub warnings: Vec<String>,
 }
 
-/// Whether it is this process, or the whole host, that lacks something.
+/// Whether the error is resource exhaustion in this process or on the host.
 pub(crate) fn is_own_want(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
 }
 
-/// What a shim's record means to callers.
+/// Converts a shim's exit record for callers.
 pub(crate) fn exit_status(record: &ExitRecord) -> ExitStatus {
     ExitStatus {
         code: record.code,
@@ -271,21 +272,22 @@ pub(crate) fn exit_status(record: &ExitRecord) -> ExitStatus {
 }
 
 impl Record {
-    /// What it is called: by its id where nobody has given it a name.
+    /// Its name, or its id if it has none.
     pub fn name(&self) -> String {
         self.config.name.clone().unwrap_or_else(|| self.id.to_string())
     }
 
-    /// How a container ended whose shim did not answer for so long.
+    /// The exit status of a container whose shim did not respond within this time.
     pub fn silent_end(now: u64, patience: Duration) -> ExitStatus {
         let error = format!(
-            "its shim did not answer for {} s when the daemon came back, so the container was ended: nothing could be done with it",
+            "its shim did not respond for {} s after the daemon restarted, so the container was unmanageable and \
+             was killed",
             patience.as_secs()
         );
         ExitStatus { error: Some(error), ..Self::unknown_end(now) }
     }
 
-    /// What is known when neither a shim nor its record is left.
+    /// The exit status when neither a shim nor an exit record is left.
     pub fn unknown_end(now: u64) -> ExitStatus {
         ExitStatus {
             code: 137,
@@ -294,7 +296,7 @@ impl Record {
             started_at: None,
             finished_at: now,
             error: Some(
-                "its shim ended without a record, so the exit code is not known: it was killed, or the host went down"
+                "its shim exited without a record, so the exit code is unknown: it was killed, or the host went down"
                     .to_owned(),
             ),
         }

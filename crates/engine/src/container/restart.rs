@@ -7,16 +7,16 @@ use std::time::Duration;
 use super::ExitStatus;
 use crate::config::RestartPolicy;
 
-/// The first pause before a container is started again.
+/// The initial restart backoff.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// The longest one.
+/// The maximum backoff.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
-/// A container that ran so long begins with the first pause again.
+/// A run of this length resets the backoff.
 const RECOVERED: Duration = Duration::from_secs(10);
 
 impl RestartPolicy {
-    /// Whether a container is started again after this end. `restarts` is how often that was done since somebody started
-    /// it, `stopped` whether somebody stopped it.
+    /// Whether to restart a container after this exit. `restarts` counts the restarts since the last manual start;
+    /// `stopped` is whether it was stopped manually.
     #[must_use]
     pub const fn restarts_after(self, status: &ExitStatus, restarts: u32, stopped: bool) -> bool {
         match self {
@@ -26,7 +26,7 @@ impl RestartPolicy {
         }
     }
 
-    /// Whether a container that had ended before the daemon did is started with it.
+    /// Whether a container that was not running when the daemon exited starts with the daemon.
     #[must_use]
     pub const fn starts_with_daemon(self, stopped: bool) -> bool {
         match self {
@@ -37,7 +37,7 @@ impl RestartPolicy {
     }
 }
 
-/// How long to wait, after the pause before and a run of this length.
+/// The next backoff, given the previous one and the length of the last run.
 #[must_use]
 pub fn pause_after(before: Option<Duration>, ran: Duration) -> Duration {
     match before {
@@ -55,7 +55,7 @@ mod tests {
     }
 
     #[test]
-    fn each_policy_does_what_docker_says() {
+    fn policies_match_docker() {
         let limited = RestartPolicy::OnFailure { most: 2 };
         assert!(!RestartPolicy::No.restarts_after(&ended(1), 0, false));
         assert!(!limited.restarts_after(&ended(0), 0, false));
@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_to_a_minute_and_begin_anew_after_a_good_run() {
+    fn backoff_doubles_up_to_a_minute_and_resets_after_a_long_run() {
         let mut pause = None;
         let mut all = Vec::new();
         for _ in 0..12 {

@@ -8,57 +8,54 @@ use serde::{Deserialize, Serialize};
 
 use stack_oci::ImageDefaults;
 
-/// A future behind a pointer.
 pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
-/// An image as far as containers care.
+/// The parts of an image that containers need.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RootImage {
-    /// Of its manifest.
+    /// The manifest digest.
     pub digest: String,
-    /// What it says about its containers.
     pub defaults: ImageDefaults,
 }
 
-/// A container's overlay.
+/// The overlayfs directories of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OverlayDirectories {
     /// Read-only layers, the topmost first.
     pub lower: Vec<PathBuf>,
-    /// The container's own layer.
+    /// The writable layer.
     pub upper: PathBuf,
-    /// What overlayfs needs beside it.
+    /// The overlayfs work directory.
     pub work: PathBuf,
 }
 
-/// Why there is no root file system.
+/// An error providing a root file system.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct RootError {
-    /// What was being done, naming the image.
+    /// The failed operation, including the image name.
     pub what: String,
     /// Whether another attempt may succeed.
     pub retryable: bool,
-    /// The cause.
     pub source: Option<Box<dyn std::error::Error + Send + Sync>>,
 }
 
-/// Where containers get their root file systems.
+/// Provides the root file systems of containers.
 pub trait Roots: Send + Sync {
-    /// An image that the host has.
+    /// Looks up a local image.
     fn image<'a>(&'a self, reference: &'a str) -> BoxFuture<'a, Result<RootImage, RootError>>;
-    /// Makes a container's overlay, in which so many bytes may be written, or finds it. The image stays on the host while the
-    /// overlay is there.
+    /// Creates or finds a container's overlay, with an optional size limit. The image is retained while the overlay
+    /// exists.
     fn prepare<'a>(
         &'a self,
         id: &'a str,
         digest: &'a str,
         size: Option<u64>,
     ) -> BoxFuture<'a, Result<OverlayDirectories, RootError>>;
-    /// Whether a container's overlay can be limited in size. The text of the error says what to do about it.
+    /// Checks that overlay size limits are supported. The error includes a remedy.
     fn check_size_limit(&self) -> Result<(), RootError>;
-    /// The layers of an image, the topmost first and at least one, to be mounted without a container's own.
+    /// An image's layers for a read-only mount: at least one, topmost first.
     fn layers<'a>(&'a self, digest: &'a str) -> BoxFuture<'a, Result<Vec<PathBuf>, RootError>>;
-    /// Removes a container's overlay. Nothing there is no error.
+    /// Removes a container's overlay. Idempotent.
     fn remove<'a>(&'a self, id: &'a str) -> BoxFuture<'a, Result<(), RootError>>;
 }

@@ -1,4 +1,4 @@
-//! Other OCI runtimes from the configuration.
+//! External OCI runtimes from the configuration.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,7 +12,7 @@ use stack_shim::launch::{BUNDLE, BUNDLE_FILE, OciRuntime};
 use super::spec::SpecError;
 use crate::config::ContainerId;
 
-/// The directory of a runtime in the container's run directory.
+/// The runtime's directory within a container's run directory.
 const DIRECTORY: &str = "oci";
 
 /// A program with the command line of runc(8).
@@ -20,14 +20,14 @@ const DIRECTORY: &str = "oci";
 pub struct RuntimeProgram {
     /// Absolute.
     pub program: PathBuf,
-    /// Arguments of its own, before the command's name.
+    /// Global arguments, placed before the subcommand.
     pub arguments: Vec<String>,
 }
 
-/// By the names that containers call them.
+/// External runtimes by name.
 pub type Runtimes = BTreeMap<String, RuntimeProgram>;
 
-/// The runtime that a container asks for; `None` is the engine's own. `run` is the container's run directory.
+/// The runtime that a container requests; `None` is the built-in one. `run` is the container's run directory.
 pub(crate) fn chosen(
     runtimes: &Runtimes,
     name: Option<&str>,
@@ -47,11 +47,11 @@ pub(crate) fn chosen(
     }))
 }
 
-/// Writes what the runtime is to make.
+/// Writes the bundle's `config.json`.
 pub(crate) fn write_bundle(runtime: &OciRuntime, document: &Value) -> io::Result<()> {
     let bundle = runtime.directory.join(BUNDLE);
     fs::DirBuilder::new().recursive(true).mode(0o700).create(&bundle)?;
-    // It has the environment in it.
+    // The file contains the environment, so keep it private.
     let file = fs::OpenOptions::new().create_new(true).write(true).mode(0o600).open(bundle.join(BUNDLE_FILE))?;
     Ok(serde_json::to_writer(io::BufWriter::new(file), document)?)
 }
@@ -70,6 +70,6 @@ mod tests {
         let crun = chosen(Some("crun")).unwrap().unwrap();
         assert_eq!((crun.directory.to_str(), crun.id.as_str()), (Some("/run/web/oci"), "web"));
         let text = chosen(Some("kata")).unwrap_err().to_string();
-        assert_eq!(text, "unknown or invalid runtime name: kata: there are stack, crun");
+        assert_eq!(text, "unknown or invalid runtime name: kata: the available runtimes are stack, crun");
     }
 }

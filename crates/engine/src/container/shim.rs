@@ -1,4 +1,4 @@
-//! The engine's side of a shim: program, start, protocol.
+//! The engine's side of a shim: binary, spawning, protocol.
 
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Write};
@@ -21,8 +21,8 @@ use tokio::process::{Child, Command};
 
 use crate::sealing::seal;
 
-/// The shim's program, held in sealed memory: a container that gets hold of the file behind a shim's `/proc/PID/exe`
-/// cannot change what the next container is started with, and an upgrade on disk changes nothing halfway.
+/// The shim binary, held in a sealed memfd. A container that gains access to a shim's `/proc/PID/exe` cannot modify it,
+/// and an upgrade on disk does not affect a running engine.
 #[derive(Debug, Clone)]
 pub(crate) struct ShimProgram {
     memory: Arc<OwnedFd>,
@@ -36,7 +36,7 @@ impl ShimProgram {
         if fd < 0 {
             return Err(io::Error::last_os_error());
         }
-        // SAFETY: the kernel has just made this descriptor for us.
+        // SAFETY: the kernel just created this descriptor, and nothing else owns it.
         let mut file = File::from(unsafe { OwnedFd::from_raw_fd(fd) });
         file.write_all(&bytes)?;
         seal(&file)?;
@@ -52,27 +52,28 @@ impl ShimProgram {
     }
 }
 
-/// Starts a shim: `run` for a container, `exec` for a further process of one. Its socket listens before it runs, so that
-/// nobody has to wait for it.
+/// Spawns a shim: `run` for a container, `exec` for an exec. Its socket is already listening, so clients can connect
+/// immediately.
 pub(crate) fn spawn(program: &ShimProgram, verb: &str, directory: &Path) -> io::Result<Child> {
     let listener = std::os::unix::net::UnixListener::bind(ShortPath::of(directory)?.socket())?;
     let complaints = File::create(directory.join(COMPLAINTS_FILE))?;
     program.command().arg(verb).arg(directory).stdin(OwnedFd::from(listener)).stderr(complaints).spawn()
 }
 
-/// How long the shim may take to try a user namespace.
+/// Timeout for the user namespace probe.
 const TRIED: Duration = Duration::from_secs(30);
 
-/// Tries whether containers can have user namespaces with these ids, on the file system of `place`. Why not.
+/// Probes whether containers can use user namespaces with these ids on the file system of `place`. Returns the reason
+/// if not.
 pub(crate) async fn try_user_namespace(program: &ShimProgram, place: &Path, ids: IdRange) -> Result<(), String> {
     let directory = tempfile::Builder::new().prefix(".user-namespace-").tempdir_in(place);
-    let directory = directory.map_err(|error| format!("cannot make a directory in {}: {error}", place.display()))?;
+    let directory = directory.map_err(|error| format!("cannot create a directory in {}: {error}", place.display()))?;
     let mut command = program.command();
     command.arg("users").arg(directory.path()).args([ids.first.to_string(), ids.count.to_string()]);
     command.stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
     let tried = match tokio::time::timeout(TRIED, command.output()).await {
         Ok(tried) => tried.map_err(|error| format!("cannot run the shim: {error}"))?,
-        Err(_) => return Err(format!("the shim did not answer for {} s", TRIED.as_secs())),
+        Err(_) => return Err(format!("the shim did not respond within {} s", TRIED.as_secs())),
     };
     if tried.status.success() {
         return Ok(());
@@ -82,7 +83,7 @@ pub(crate) async fn try_user_namespace(program: &ShimProgram, place: &Path, ids:
     Err(if said.is_empty() { format!("the shim failed: {}", tried.status) } else { said.chars().take(500).collect() })
 }
 
-/// A directory by its descriptor: a socket's address has room for 107 bytes only.
+/// Addresses a directory through its file descriptor, since a socket path is limited to 107 bytes.
 struct ShortPath {
     directory: File,
 }
@@ -97,31 +98,31 @@ impl ShortPath {
     }
 }
 
-/// A conversation with a shim.
+/// A connection to a shim.
 #[derive(Debug)]
 pub(crate) struct Shim {
     stream: UnixStream,
 }
 
 impl Shim {
-    /// Fails with `NotFound` or `ConnectionRefused` when there is no such shim any more.
+    /// Fails with `NotFound` or `ConnectionRefused` if the shim is gone.
     pub async fn connect(directory: &Path) -> io::Result<Self> {
         let short = ShortPath::of(directory)?;
         Ok(Self { stream: UnixStream::connect(short.socket()).await? })
     }
 
-    /// A conversation with a shim that has ended already.
+    /// A closed connection, standing in for a shim that has already exited.
     pub fn gone() -> io::Result<Self> {
         let (stream, _) = UnixStream::pair()?;
         Ok(Self { stream })
     }
 
-    /// The connection, for what comes after the last answer.
+    /// Returns the stream, for the data that follows the last response.
     pub fn into_stream(self) -> UnixStream {
         self.stream
     }
 
-    /// `None` when the shim is gone.
+    /// Sends a request. Returns `None` if the shim is gone.
     pub async fn ask(&mut self, request: &Request) -> io::Result<Option<Response>> {
         match send(&mut self.stream, request).await {
             Err(error) if is_gone(&error) => return Ok(None),
@@ -133,8 +134,8 @@ impl Shim {
         }
     }
 
-    /// Gives the shim descriptors to hold, which the next engine finds with [`Shim::kept`]. False when it is of a version
-    /// that does not.
+    /// Hands file descriptors to the shim, so that the next engine can get them with [`Shim::kept`]. Returns false if
+    /// the shim is too old for that.
     pub async fn keep(&mut self, descriptors: &[BorrowedFd<'_>]) -> io::Result<bool> {
         let frame = encode(&Request::Keep)?;
         let numbers: Vec<RawFd> = descriptors.iter().map(AsRawFd::as_raw_fd).collect();
@@ -150,7 +151,7 @@ impl Shim {
         Ok(matches!(receive(&mut self.stream).await?, Some(Response::Done)))
     }
 
-    /// The descriptors that the shim holds; none with one of a version that holds none.
+    /// The file descriptors that the shim holds. Empty for an older shim.
     pub async fn kept(&mut self) -> io::Result<Vec<OwnedFd>> {
         send(&mut self.stream, &Request::Kept).await?;
         let mut frame = Vec::new();
@@ -174,7 +175,7 @@ fn announced(frame: &[u8]) -> io::Result<usize> {
     frame.first_chunk::<4>().map_or(Ok(0), |prefix| announced_length(*prefix))
 }
 
-/// Some bytes, and the descriptors that came beside them.
+/// Receives some bytes and any accompanying file descriptors.
 fn receive_part(socket: RawFd, descriptors: &mut Vec<OwnedFd>) -> io::Result<Vec<u8>> {
     let mut buffer = [0; 1024];
     let mut beside = cmsg_space!([RawFd; MOST_DESCRIPTORS]);
@@ -182,7 +183,7 @@ fn receive_part(socket: RawFd, descriptors: &mut Vec<OwnedFd>) -> io::Result<Vec
     let message = recvmsg::<UnixAddr>(socket, &mut parts, Some(&mut beside), MsgFlags::MSG_CMSG_CLOEXEC)?;
     for control in message.cmsgs()? {
         if let ControlMessageOwned::ScmRights(numbers) = control {
-            // SAFETY: the kernel has just made these descriptors for us alone.
+            // SAFETY: the kernel just created these descriptors, and nothing else owns them.
             descriptors.extend(numbers.into_iter().map(|number| unsafe { OwnedFd::from_raw_fd(number) }));
         }
     }
@@ -190,13 +191,13 @@ fn receive_part(socket: RawFd, descriptors: &mut Vec<OwnedFd>) -> io::Result<Vec
     Ok(buffer.get(..length).unwrap_or_default().to_vec())
 }
 
-/// Whether an error says that the shim has ended.
+/// Whether an error means that the shim has exited.
 pub(super) fn is_gone(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof)
 }
 
-/// Kills the shims of a verb that were started for a directory and that nobody can work with: they are found by their program
-/// and arguments.
+/// Kills unresponsive shims that were started with this verb and directory. They are identified by binary and
+/// arguments.
 pub(crate) fn kill_shims_of(verb: &str, directory: &Path) {
     let Ok(processes) = std::fs::read_dir("/proc") else { return };
     let wanted: Vec<u8> = ["stack-shim", verb]
@@ -207,7 +208,7 @@ pub(crate) fn kill_shims_of(verb: &str, directory: &Path) {
         .collect();
     for process in processes.filter_map(Result::ok) {
         let Some(pid) = process.file_name().to_str().and_then(|name| name.parse::<i32>().ok()) else { continue };
-        // One that is gone meanwhile has neither.
+        // Both reads fail for a process that has exited meanwhile.
         let is_ours = std::fs::read(process.path().join("cmdline")).is_ok_and(|words| words == wanted)
             && std::fs::read_link(process.path().join("exe"))
                 .is_ok_and(|program| program.as_os_str().as_bytes().starts_with(b"/memfd:stack-shim"));
@@ -217,7 +218,7 @@ pub(crate) fn kill_shims_of(verb: &str, directory: &Path) {
     }
 }
 
-/// Whether an error of [`Shim::connect`] says that there is no shim.
+/// Whether an error from [`Shim::connect`] means that there is no shim.
 pub(crate) fn is_absent(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused)
 }
@@ -227,7 +228,7 @@ pub(crate) async fn send<T: Serialize>(stream: &mut UnixStream, value: &T) -> io
     stream.write_all(&encode(value)?).await
 }
 
-/// Receives one frame; `None` at the end.
+/// Receives one frame. Returns `None` at EOF.
 pub(crate) async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<Option<T>> {
     let mut prefix = [0; 4];
     match stream.read_exact(&mut prefix).await {

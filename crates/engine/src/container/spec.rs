@@ -1,4 +1,4 @@
-//! Pure. Creates the launch document for the shim, from the configuration, the image and the host.
+//! Pure. Builds the shim's launch document from the configuration, the image and the host.
 
 mod mounts;
 
@@ -23,9 +23,9 @@ use mounts::{bind, chosen_mounts, label_files, mapped, outside_proc, propagation
 use stack_oci::ImageDefaults;
 use stack_oci::linux::{ULIMITS, signal_number};
 
-/// `PATH` of a container whose image sets none, as Docker has it.
+/// Docker's `PATH` for a container whose image sets none.
 const DEFAULT_PATH: &str = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Docker's masked paths, without those of single processors.
+/// Docker's masked paths, except the per-CPU ones.
 pub const USUAL_MASKED_PATHS: [&str; 12] = [
     "/proc/asound",
     "/proc/acpi",
@@ -41,241 +41,145 @@ pub const USUAL_MASKED_PATHS: [&str; 12] = [
     "/sys/devices/virtual/powercap",
 ];
 
-/// How often each processor was slowed down by its heat, which tells containers what their neighbours do.
+/// The per-CPU thermal throttle counters, a side channel between containers.
 fn masked_of_processors(processors: usize) -> impl Iterator<Item = String> {
     (0..processors).map(|number| format!("/sys/devices/system/cpu/cpu{number}/thermal_throttle"))
 }
 /// Docker's read-only paths.
 pub const USUAL_READ_ONLY_PATHS: [&str; 5] = ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// What is wrong with a configuration, so that no host could run it.
+/// A configuration that is invalid on any host.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SpecError {
-    /// There is nothing to run.
-    #[error("the image {image} names no command and the container gives none: set `command` or `entrypoint`")]
-    NoCommand {
-        /// The image.
-        image: String,
-    },
-    /// A path that must be absolute is not.
+    #[error("neither the image {image} nor the container specifies a command: set `command` or `entrypoint`")]
+    NoCommand { image: String },
     #[error("{what} `{path}` must be an absolute path in the container, without `..`")]
     Path {
-        /// The subject, as the message names it.
+        /// Describes the path in the message.
         what: &'static str,
-        /// Its path.
         path: String,
     },
-    /// A path that must be relative is not.
     #[error("{what} `{path}` must be a relative path, without `..`")]
     Within {
-        /// The subject, as the message names it.
+        /// Describes the path in the message.
         what: &'static str,
-        /// Its path.
         path: String,
     },
-    /// There is no such capability.
-    #[error("there is no capability `{name}`")]
-    Capability {
-        /// Its name.
-        name: String,
-    },
-    /// There is no such resource limit, or its numbers make no sense.
+    #[error("unknown capability `{name}`")]
+    Capability { name: String },
+    /// An unknown resource limit, or invalid values.
     #[error("ulimit `{name}`: {reason}")]
-    Ulimit {
-        /// Its name.
-        name: String,
-        /// The rule that it breaks.
-        reason: &'static str,
-    },
-    /// Nobody has given a runtime this name.
-    #[error("unknown or invalid runtime name: {name}: there are {known}")]
-    Runtime {
-        /// Its name.
-        name: String,
-        /// What there is.
-        known: String,
-    },
-    /// There is no such signal.
+    Ulimit { name: String, reason: &'static str },
+    #[error("unknown or invalid runtime name: {name}: the available runtimes are {known}")]
+    Runtime { name: String, known: String },
     #[error("Invalid signal: {text}")]
-    Signal {
-        /// The text as it was given.
-        text: String,
-    },
-    /// A kernel parameter that is not the container's own.
+    Signal { text: String },
+    /// A sysctl that is not namespaced for the container.
     #[error("the kernel parameter `{name}` {reason}")]
-    Sysctl {
-        /// Its name.
-        name: String,
-        /// The rule that it breaks.
-        reason: &'static str,
-    },
-    /// A propagation that does not exist.
-    #[error("mount at {target}: `{propagation}` is no propagation: expected rprivate, rslave or rshared")]
-    Propagation {
-        /// The address or path that was used.
-        target: String,
-        /// The propagation.
-        propagation: String,
-    },
-    /// Two mounts at one place.
+    Sysctl { name: String, reason: &'static str },
+    #[error("mount at {target}: invalid propagation `{propagation}`: expected rprivate, rslave or rshared")]
+    Propagation { target: String, propagation: String },
     #[error("two mounts have the target {target}")]
-    TwoMounts {
-        /// The address or path that was used.
-        target: String,
-    },
-    /// The log driver or an option of it is unknown.
+    TwoMounts { target: String },
+    /// An unknown log driver or option.
     #[error("{reason}")]
-    Logging {
-        /// The reason, for people.
-        reason: String,
-    },
-    /// Out of range.
+    Logging { reason: String },
     #[error("oom_score_adj {score} is outside -1000 to 1000")]
-    OomScore {
-        /// The score.
-        score: i32,
-    },
-    /// The permissions of a device.
-    #[error("device {device}: permissions `{permissions}` must be of `r`, `w` and `m`")]
-    DevicePermissions {
-        /// The device.
-        device: String,
-        /// The permissions.
-        permissions: String,
-    },
-    /// An environment variable that cannot be.
-    #[error("`{name}` cannot be the name of an environment variable: it must not be empty nor have `=`")]
-    Variable {
-        /// Its name.
-        name: String,
-    },
-    /// A rule for devices.
-    #[error("device cgroup rule `{rule}`: expected a kind, numbers and permissions, such as `c 10:* rwm`")]
-    DeviceRule {
-        /// The rule.
-        rule: String,
-    },
-    /// An option of a tmpfs.
-    #[error("the tmpfs at {target} cannot have the option `{option}`")]
-    TmpfsOption {
-        /// The address or path that was used.
-        target: String,
-        /// The option.
-        option: String,
-    },
-    /// Over or in the file system of processes, which nothing may stand in for.
-    #[error("nothing can be mounted at {target}: a container's /proc is its own")]
-    Proc {
-        /// The address or path that was used.
-        target: String,
-    },
-    /// Two settings that exclude each other.
-    #[error("{one} and {other} exclude each other")]
-    Conflict {
-        /// The one.
-        one: &'static str,
-        /// The other.
-        other: &'static str,
-    },
-    /// The control group above a container's.
-    #[error(
-        "the control group `{parent}` cannot be the parent of a container's: expected names between `/`, without `.` and `..`"
-    )]
-    CgroupParent {
-        /// The parent.
-        parent: String,
-    },
-    /// More time than there is.
+    OomScore { score: i32 },
+    #[error("device {device}: permissions `{permissions}` may only contain `r`, `w` and `m`")]
+    DevicePermissions { device: String, permissions: String },
+    #[error("invalid environment variable name `{name}`: it must not be empty or contain `=`")]
+    Variable { name: String },
+    #[error("device cgroup rule `{rule}`: expected a type, numbers and permissions, such as `c 10:* rwm`")]
+    DeviceRule { rule: String },
+    #[error("invalid option for the tmpfs at {target}: `{option}`")]
+    TmpfsOption { target: String, option: String },
+    /// A mount on or under /proc, which must not be replaced.
+    #[error("nothing can be mounted at {target}: a container's /proc must not be replaced")]
+    Proc { target: String },
+    #[error("{one} and {other} are mutually exclusive")]
+    Conflict { one: &'static str, other: &'static str },
+    #[error("invalid cgroup parent `{parent}`: expected names separated by `/`, without `.` or `..`")]
+    CgroupParent { parent: String },
     #[error("cpu real-time runtime cannot be higher than cpu real-time period")]
     Realtime,
-    /// There is no time for real-time processes on this host.
     #[error(
-        "Your kernel does not support CPU real-time scheduler: it needs control groups of version 1 and a kernel with CONFIG_RT_GROUP_SCHED, as version 2 has no such limit"
+        "Your kernel does not support CPU real-time scheduler: it needs cgroup v1 and a kernel with \
+         CONFIG_RT_GROUP_SCHED, since cgroup v2 has no such limit"
     )]
     NoRealtime,
-    /// The name of a profile of AppArmor.
-    #[error("`{name}` cannot be the name of an AppArmor profile: it must have a character, and no control characters")]
+    #[error("invalid AppArmor profile name `{name}`: it must not be empty or contain control characters")]
     AppArmorProfile {
-        /// What was given, at most 200 characters of it.
+        /// The input, truncated to 200 characters.
         name: String,
     },
-    /// The name of a device.
-    #[error("`{name}` cannot be the name of a device: expected `VENDOR/CLASS=NAME`, such as `vendor.com/device=0`")]
+    #[error("invalid device name `{name}`: expected `VENDOR/CLASS=NAME`, such as `vendor.com/device=0`")]
     CdiName {
-        /// What was given, at most 200 characters of it.
+        /// The input, truncated to 200 characters.
         name: String,
     },
-    /// Something that a container with a user namespace cannot have.
+    /// A setting that is incompatible with a user namespace.
     #[error("{reason}")]
     UserNamespace {
-        /// What, and what to do.
+        /// The problem and its remedy.
         reason: &'static str,
     },
-    /// An owner that the user namespace does not have.
+    /// An owner that is not mapped in the user namespace.
     #[error("the mount at {target} cannot have the option `{option}`: the container's user namespace has no such id")]
-    UnknownId {
-        /// The address or path that was used.
-        target: String,
-        /// The option.
-        option: String,
-    },
-    /// Something with a NUL byte in it.
-    #[error("{what} has a NUL byte")]
+    UnknownId { target: String, option: String },
+    #[error("{what} contains a NUL byte")]
     Nul {
-        /// The subject, as the message names it.
+        /// Describes the value in the message.
         what: &'static str,
     },
 }
 
-/// What the engine found and made for one start.
+/// The host-specific inputs for one start.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host<'a> {
     /// The overlay's directories.
     pub root: Root,
-    /// Where volumes lie, in the order of the mounts that are volumes, the image's own after the configured ones.
+    /// The data directories of the configured volumes and of the image's own.
     pub volumes: BTreeMap<String, PathBuf>,
-    /// The layers of the images that are mounted, by their targets.
+    /// The layers of mounted images, by target.
     pub images: BTreeMap<String, Vec<PathBuf>>,
-    /// Devices that the configuration names, or all of the host's when privileged.
+    /// The requested devices, or all host devices if privileged.
     pub devices: Vec<FoundDevice>,
-    /// What the descriptions of its devices ask for.
+    /// The edits from its CDI devices.
     pub injection: Injection,
-    /// The container's directory on the host with `hosts`, `hostname` and `resolv.conf`; `None` leaves the image's.
+    /// The host directory with `hosts`, `hostname` and `resolv.conf`. `None` keeps the image's files.
     pub network_files: Option<PathBuf>,
-    /// Control groups, as planned.
     pub cgroups: Cgroups,
-    /// The host's hierarchies, which are shown in the container.
+    /// The host's cgroup hierarchies, which are mounted in the container.
     pub hierarchies: &'a Hierarchies,
     /// The compiled filter.
     pub seccomp: Option<PathBuf>,
-    /// What AppArmor confines its processes by.
+    /// The AppArmor profile.
     pub confinement: Option<Confinement>,
-    /// What SELinux takes its processes and files for.
+    /// The SELinux labels.
     pub labels: Option<SelinuxLabels>,
-    /// Where the log goes.
     pub log_directory: PathBuf,
-    /// Where the exit record goes.
     pub exit_file: PathBuf,
-    /// Which start this is.
+    /// The container's start count.
     pub attempt: u64,
     /// The containers whose namespaces it joins.
     pub joined: Joined,
-    /// Its user namespace; `None`: the host's.
+    /// `None`: the host's user namespace.
     pub users: Option<Users>,
-    /// How many processors it may have, whether they are there or not.
+    /// The number of possible CPUs, including offline ones.
     pub processors: usize,
 }
 
-/// The host name of a container.
+/// A container's hostname.
 #[must_use]
 pub fn hostname(id: &ContainerId, config: &ContainerConfig) -> String {
     config.hostname.clone().unwrap_or_else(|| id.as_str().chars().take(12).collect())
 }
 
-/// What it runs: entrypoint and command. Docker's rule: an entrypoint of the container's own drops the image's command.
+/// The entrypoint followed by the command. As in Docker, overriding the entrypoint drops the image's command.
 ///
 /// # Errors
-/// When that is nothing.
+/// Fails if the result is empty.
 pub fn arguments(config: &ContainerConfig, image: &ImageDefaults) -> Result<Vec<String>, SpecError> {
     let entrypoint = config.entrypoint.as_ref().unwrap_or(&image.entrypoint);
     let inherited = if config.entrypoint.is_some() { &[][..] } else { &image.command[..] };
@@ -287,10 +191,10 @@ pub fn arguments(config: &ContainerConfig, image: &ImageDefaults) -> Result<Vec<
     Ok(all)
 }
 
-/// The signal that asks it to end.
+/// The container's stop signal.
 ///
 /// # Errors
-/// When there is no such signal.
+/// Fails if the signal is unknown.
 pub fn stop_signal(config: &ContainerConfig, image: &ImageDefaults) -> Result<i32, SpecError> {
     match config.stop_signal.as_ref().or(image.stop_signal.as_ref()) {
         None => Ok(libc::SIGTERM),
@@ -298,7 +202,7 @@ pub fn stop_signal(config: &ContainerConfig, image: &ImageDefaults) -> Result<i3
     }
 }
 
-/// `KEY=value` of its first process.
+/// The first process's environment, as `KEY=value`.
 pub(crate) fn environment(
     id: &ContainerId,
     config: &ContainerConfig,
@@ -326,7 +230,7 @@ pub(crate) fn environment(
 /// Variables in the order in which they were last set.
 #[derive(Default)]
 struct Variables {
-    /// `KEY=value`; `None`: set again later, or removed.
+    /// `KEY=value`, or `None` if overridden or removed.
     entries: Vec<Option<String>>,
     places: HashMap<String, usize>,
 }
@@ -360,7 +264,7 @@ fn absolute(what: &'static str, path: &str) -> Result<String, SpecError> {
     Ok(format!("/{}", parts.join("/")))
 }
 
-/// A path that must be below another one.
+/// Checks that a path is relative and cannot escape its base.
 fn within(what: &'static str, path: &str) -> Result<(), SpecError> {
     let climbs = path.split('/').any(|part| part == "..");
     if path.is_empty() || path.starts_with('/') || climbs || path.contains('\0') {
@@ -380,17 +284,17 @@ fn limits(config: &ContainerConfig) -> Result<Vec<Limit>, SpecError> {
                 .iter()
                 .position(|known| known == name)
                 .and_then(|position| u32::try_from(position).ok())
-                .ok_or_else(|| refuse("there is no such limit"))?;
+                .ok_or_else(|| refuse("unknown limit"))?;
             let (soft, hard) = (number(limit.soft), number(limit.hard));
             if soft > hard {
-                return Err(refuse("the soft limit is above the hard one"));
+                return Err(refuse("the soft limit exceeds the hard limit"));
             }
             Ok(Limit { resource, name: name.clone(), soft, hard })
         })
         .collect()
 }
 
-/// Kernel parameters that belong to a namespace of the container's own; others would change the host.
+/// Validates the sysctls. Only those in the container's own namespaces are allowed, since others would affect the host.
 fn sysctls(config: &ContainerConfig, users: Option<IdRange>) -> Result<BTreeMap<String, String>, SpecError> {
     let ipc = [
         "kernel.msgmax",
@@ -406,23 +310,23 @@ fn sysctls(config: &ContainerConfig, users: Option<IdRange>) -> Result<BTreeMap<
     for (name, value) in &config.sysctls {
         let refuse = |reason| Err(SpecError::Sysctl { name: name.clone(), reason });
         if name.contains(['/', '\0']) || name.split('.').any(str::is_empty) || value.contains('\0') {
-            return refuse("is not written with dots between its parts");
+            return refuse("must use dots as separators");
         }
         if name.starts_with("net.") {
             if config.network_mode == NetworkMode::Host {
-                return refuse("would change the host, whose network this container has");
+                return refuse("would affect the host, whose network namespace this container shares");
             }
         } else if ipc.contains(&name.as_str()) || name.starts_with("fs.mqueue.") {
             if config.ipc_mode == NamespaceMode::Host {
-                return refuse("would change the host, whose IPC objects this container has");
+                return refuse("would affect the host, whose IPC namespace this container shares");
             }
         } else {
-            return refuse("is not separate for each container");
+            return refuse("is not namespaced");
         }
     }
     let mut all = config.sysctls.clone();
     if own_network {
-        // As Docker: anybody in the container may use low ports and send pings.
+        // As in Docker, any user in the container may bind low ports and send pings.
         let last_group = users.map_or(2_147_483_647, |ids| ids.count.saturating_sub(1));
         for (name, value) in [
             ("net.ipv4.ip_unprivileged_port_start", "0".to_owned()),
@@ -434,7 +338,7 @@ fn sysctls(config: &ContainerConfig, users: Option<IdRange>) -> Result<BTreeMap<
     Ok(all)
 }
 
-/// A rule as the version 1 files have it: `c 10:* rwm`.
+/// Parses a rule in the cgroup v1 format: `c 10:* rwm`.
 fn device_rule(text: &str) -> Result<DeviceRule, SpecError> {
     let refuse = || SpecError::DeviceRule { rule: text.to_owned() };
     let mut words = text.split_whitespace();
@@ -473,14 +377,14 @@ fn default_devices() -> Vec<DeviceNode> {
         .to_vec()
 }
 
-/// What the device rules of a container allow.
+/// A container's device allow-list.
 #[must_use]
 pub fn device_rules(config: &ContainerConfig, devices: &[FoundDevice]) -> Vec<DeviceRule> {
     let rule = |kind, major, minor, access: &str| DeviceRule { kind, major, minor, access: access.to_owned() };
     if config.privileged {
         return vec![rule('a', None, None, "rwm")];
     }
-    // Any node may be made; only these may be opened.
+    // Any node may be created, but only these may be opened.
     let mut all = vec![rule('c', None, None, "m"), rule('b', None, None, "m")];
     for (major, minor) in [(1, 3), (1, 5), (1, 7), (1, 8), (1, 9), (5, 0), (5, 1), (5, 2)] {
         all.push(rule('c', Some(major), Some(minor), "rwm"));
@@ -493,10 +397,10 @@ pub fn device_rules(config: &ContainerConfig, devices: &[FoundDevice]) -> Vec<De
         };
         all.push(rule(kind, Some(device.node.major), Some(device.node.minor), &device.access));
     }
-    // They were checked before.
+    // The rules were already validated.
     for given in config.device_cgroup_rules.iter().filter_map(|text| device_rule(text).ok()) {
         if given.kind == 'a' {
-            // Of both kinds: a rule of all kinds has no numbers.
+            // Expand to both types, since a rule of type `a` cannot have numbers.
             all.extend(['b', 'c'].map(|kind| DeviceRule { kind, ..given.clone() }));
         } else {
             all.push(given);
@@ -505,7 +409,7 @@ pub fn device_rules(config: &ContainerConfig, devices: &[FoundDevice]) -> Vec<De
     all
 }
 
-/// Where the log goes and how long it grows.
+/// The log's location and rotation settings.
 fn log_files(logging: &Logging, directory: &std::path::Path) -> Result<Option<LogFiles>, SpecError> {
     let plan = crate::logs::options::decide(logging).map_err(|reason| SpecError::Logging { reason })?;
     Ok(plan.files.map(|files| LogFiles {
@@ -517,10 +421,7 @@ fn log_files(logging: &Logging, directory: &std::path::Path) -> Result<Option<Lo
     }))
 }
 
-/// The process of the configuration, or another one in the same container.
-///
-/// # Errors
-/// What is wrong with the configuration.
+/// Builds the container's first process, or an exec in the same container.
 pub fn process(
     id: &ContainerId,
     config: &ContainerConfig,
@@ -558,7 +459,7 @@ pub fn process(
     })
 }
 
-/// Which namespaces a container has of its own.
+/// The namespaces that are created for a container.
 #[must_use]
 pub fn namespaces(config: &ContainerConfig) -> Namespaces {
     Namespaces {
@@ -570,7 +471,7 @@ pub fn namespaces(config: &ContainerConfig) -> Namespaces {
     }
 }
 
-/// Which namespaces of a container a further process enters: those that are not the host's.
+/// The namespaces that an exec enters: all that are not the host's.
 #[must_use]
 pub fn entered(config: &ContainerConfig) -> Namespaces {
     Namespaces {
@@ -581,10 +482,7 @@ pub fn entered(config: &ContainerConfig) -> Namespaces {
     }
 }
 
-/// Everything that can be wrong with a configuration whatever the host.
-///
-/// # Errors
-/// The first thing that is wrong.
+/// Validates everything in a configuration that does not depend on the host, and reports the first problem.
 pub fn check(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) -> Result<(), SpecError> {
     process(id, config, image, arguments(config, image)?, None, None)?;
     stop_signal(config, image)?;
@@ -613,7 +511,7 @@ pub fn check(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) 
         return Err(SpecError::Realtime);
     }
     if resources.cpu_limit_millis.is_some() && (resources.cpu_quota_us.is_some() || resources.cpu_period_us.is_some()) {
-        return Err(SpecError::Conflict { one: "a number of processors", other: "a quota or period of their time" });
+        return Err(SpecError::Conflict { one: "a CPU count", other: "a CPU quota or period" });
     }
     for path in config.masked_paths.iter().chain(&config.read_only_paths).flatten() {
         absolute("a masked or read-only path", path)?;
@@ -655,10 +553,7 @@ pub fn check(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) 
     Ok(())
 }
 
-/// The launch document.
-///
-/// # Errors
-/// What is wrong with the configuration.
+/// Builds the launch document.
 pub fn launch(
     id: &ContainerId,
     config: &ContainerConfig,
@@ -689,15 +584,16 @@ pub fn launch(
             if !chosen.iter().any(|mount| mount.target == target) {
                 chosen.push(mapped(bind(&target, directory.join(name), attributes, Propagation::Private)));
             }
-            // A new volume copies them from the image. In a read-only one they could not be made later.
+            // A new volume copies these mountpoints from the image. They could not be created later in a read-only
+            // volume.
             mount_points.extend(chosen.iter().any(|mount| mount.target == "/etc").then_some(target));
         }
     }
-    // Outer ones first, or they would hide those below them.
+    // Mount parents first, or they would hide their children.
     chosen.sort_by_key(|mount| mount.target.matches('/').count());
-    // What is asked for at a place of ours replaces ours, as a tmpfs of another size at /dev/shm.
+    // A user's mount replaces a standard mount with the same target, such as a differently sized tmpfs at /dev/shm.
     mounts.retain(|mount| !chosen.iter().any(|other| other.target == mount.target && mount.target != "/dev"));
-    // The host's devices or control groups come whole: nothing of ours is mounted or made among them.
+    // If the host's devices or cgroups are bind-mounted, do not mount or create anything inside them.
     let is_given = |place: &str| {
         chosen.iter().any(|mount| mount.target == place && matches!(mount.source, MountSource::Bind { .. }))
     };
@@ -756,9 +652,10 @@ pub fn launch(
             .filter(|_| !has_devices)
             .map(|(path, target)| ((*path).to_owned(), (*target).to_owned()))
             .collect(),
-        // By this file programs see that they are in a container. Build steps, which are volatile, get neither, as in BuildKit.
+        // Programs use this file to detect a container. As in BuildKit, build steps (which are volatile) get neither it
+        // nor /etc/mtab.
         marks: Vec::from_iter((!config.volatile).then(|| "/.dockerenv".to_owned())),
-        // Older programs ask it for what is mounted.
+        // Older programs read the mount table from here.
         links: Vec::from_iter((!config.volatile).then(|| ("/etc/mtab".to_owned(), "/proc/mounts".to_owned()))),
         masked_paths: masked,
         read_only_paths: read_only,

@@ -66,7 +66,7 @@ fn a_container_that_asks_for_nothing() {
 }
 
 #[test]
-fn everything_that_is_its_own_has_its_label() {
+fn private_file_systems_get_the_container_label() {
     let hierarchies = version_2();
     let tmpfs = ContainerMountSource::Tmpfs { size: None, mode: None, options: vec![] };
     let config = ContainerConfig {
@@ -87,7 +87,7 @@ fn everything_that_is_its_own_has_its_label() {
         MountSource::Bind { .. } | MountSource::Image { .. } | MountSource::OfPeer { .. } => false,
     };
     let targets: Vec<&str> = made.mounts.iter().filter(labelled).map(|mount| mount.target.as_str()).collect();
-    // Others have labels of the kernel's own, and message queues get theirs when they are mounted.
+    // The kernel labels the others itself, and mqueue is labelled after mounting.
     assert_eq!(targets, ["/dev", "/dev/pts", "/dev/shm", "/run"]);
 
     let document = oci::runtime_spec(
@@ -99,7 +99,7 @@ fn everything_that_is_its_own_has_its_label() {
     let document = serde_json::to_value(document.unwrap()).unwrap();
     assert_eq!(document["process"]["selinuxLabel"], labels.process.unwrap());
     assert_eq!(document["linux"]["mountLabel"], labels.mount);
-    // Runtimes give that to the mounts themselves.
+    // Runtimes add the context option themselves.
     assert!(!document["mounts"].to_string().contains("context="), "{document}");
 }
 
@@ -261,7 +261,7 @@ fn the_same_for_another_runtime() {
     .unwrap();
     let spec = oci::runtime_spec(&made, &resources, &rules, Some(&filter)).unwrap();
     let mut document = serde_json::to_value(&spec).unwrap();
-    // Sets and maps of the document have no order of their own.
+    // The document's sets and maps are unordered.
     for set in ["bounding", "permitted"] {
         let names = document["process"]["capabilities"][set].as_array_mut().unwrap();
         names.sort_by_key(ToString::to_string);
@@ -270,11 +270,11 @@ fn the_same_for_another_runtime() {
     insta::assert_json_snapshot!(document);
     let by_name = launch(&id(), &ContainerConfig::default(), &image(), &host).unwrap();
     let refused = oci::runtime_spec(&by_name, &resources, &rules, None).unwrap_err();
-    assert!(refused.to_string().contains("`web` has no number"), "{refused}");
+    assert!(refused.to_string().contains("`web` is not numeric"), "{refused}");
 }
 
 #[test]
-fn with_a_user_namespace_owners_are_those_of_the_host_and_volumes_are_mapped() {
+fn user_namespace_maps_owners_and_volumes() {
     let hierarchies = version_2();
     let ids = IdRange { first: 200_000, count: 65_536 };
     let with_users = |config: &ContainerConfig| {
@@ -325,7 +325,7 @@ fn with_a_user_namespace_owners_are_those_of_the_host_and_volumes_are_mapped() {
 }
 
 #[test]
-fn tens_of_thousands_of_variables_each_stand_once() {
+fn tens_of_thousands_of_variables_appear_once_each() {
     let many = |value: &'static str| (0..50_000).map(move |number| (format!("V{number}"), value.to_owned()));
     let image = ImageDefaults {
         environment: many("image").map(|(key, value)| format!("{key}={value}")).collect(),

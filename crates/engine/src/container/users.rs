@@ -1,21 +1,21 @@
-//! Pure. User ids of a container: those of the host, or of a user namespace.
+//! Pure. A container's user ids: the host's, or those of a user namespace.
 
 use stack_shim::launch::{IdRange, Mount, MountSource};
 
 use super::spec::SpecError;
 use crate::config::{ContainerConfig, NamespaceMode, NetworkMode, UserNamespaceMode};
 
-/// How many ids a user namespace has at least: images have users up to 65534, who is nobody.
+/// The minimum size of an id range. Images use ids up to 65534 (`nobody`).
 pub const FEWEST_IDS: u32 = 65_536;
-/// The first id that may be root of a container: lower ones are users of the host.
+/// The lowest host id for a container's root user. Lower ids belong to the host's users.
 pub const LOWEST_ID: u32 = 65_536;
 
-/// The user namespaces of a host's containers.
+/// A host's user namespace settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UserNamespaces {
-    /// A container that does not say which it wants has one.
+    /// Whether containers get a user namespace unless they opt out.
     pub by_default: bool,
-    /// The ids of the host that are the users and groups of every such container.
+    /// The host ids that all such containers map their users and groups to.
     pub ids: IdRange,
 }
 
@@ -25,7 +25,7 @@ impl Default for UserNamespaces {
     }
 }
 
-/// Whether a container that joins nothing of others has a user namespace.
+/// Whether a container that joins no other namespaces gets a user namespace.
 #[must_use]
 pub(crate) fn is_wanted(config: &ContainerConfig, settings: UserNamespaces) -> bool {
     match config.user_namespace {
@@ -35,17 +35,14 @@ pub(crate) fn is_wanted(config: &ContainerConfig, settings: UserNamespaces) -> b
     }
 }
 
-/// Whether a container joins namespaces of others, whose user namespace it then shares.
+/// Whether a container joins other containers' namespaces, and thus shares their user namespace.
 #[must_use]
 pub(crate) fn joins_others(config: &ContainerConfig) -> bool {
     matches!(config.network_mode, NetworkMode::Container(_))
         || [&config.pid_mode, &config.ipc_mode].into_iter().any(|mode| matches!(mode, NamespaceMode::Container(_)))
 }
 
-/// What a container cannot have beside a user namespace. Docker's words where it has some.
-///
-/// # Errors
-/// The first such thing.
+/// Rejects settings that are incompatible with a user namespace. Uses Docker's messages where they exist.
 pub(crate) fn check(config: &ContainerConfig) -> Result<(), SpecError> {
     let refuse = |reason| Err(SpecError::UserNamespace { reason });
     if config.privileged {
@@ -73,10 +70,10 @@ pub(crate) fn check(config: &ContainerConfig) -> Result<(), SpecError> {
     Ok(())
 }
 
-/// Owners that options of file systems name, as those of the host.
+/// Maps the owners in mount options to host ids.
 ///
 /// # Errors
-/// When the user namespace does not have one.
+/// Fails if an id is not mapped in the user namespace.
 pub(super) fn map_options(mounts: &mut [Mount], ids: IdRange) -> Result<(), SpecError> {
     for mount in mounts {
         let MountSource::Filesystem { options, .. } = &mut mount.source else { continue };
@@ -99,7 +96,7 @@ mod tests {
         UserNamespaces { by_default: true, ids: IdRange { first: 200_000, count: FEWEST_IDS } };
 
     #[test]
-    fn a_container_has_one_by_default_or_by_its_own_wish() {
+    fn user_namespace_is_used_by_default_or_on_request() {
         let off = UserNamespaces { by_default: false, ..SETTINGS };
         let wants = |mode, settings| {
             is_wanted(&ContainerConfig { user_namespace: mode, ..ContainerConfig::default() }, settings)
@@ -110,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn what_excludes_it_is_said_as_docker_says_it() {
+    fn incompatible_settings_are_rejected_with_docker_messages() {
         let said = |config: ContainerConfig| check(&config).unwrap_err().to_string();
         let plain = ContainerConfig::default;
         assert_eq!(check(&plain()), Ok(()));
@@ -122,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_are_mapped_both_ways_and_no_further() {
+    fn ids_map_both_ways_within_the_range() {
         let ids = SETTINGS.ids;
         assert_eq!((ids.on_host(0), ids.on_host(65_535), ids.on_host(65_536)), (Some(200_000), Some(265_535), None));
         assert_eq!((ids.in_container(200_033), ids.in_container(0), ids.in_container(265_536)), (Some(33), None, None));

@@ -1,4 +1,4 @@
-//! Files below a root: of a container, or of a directory of the host. No path and no link leads outside.
+//! File access confined to a root: a container's, or a host directory. Neither paths nor symlinks can escape it.
 
 use std::io::{self, Read};
 use std::os::fd::{AsFd as _, AsRawFd as _, BorrowedFd, OwnedFd};
@@ -13,80 +13,71 @@ use super::path::{NoExtraction, clean, extraction_point};
 use crate::image::tar_reader::TarReader;
 use crate::image::unpack::{Extraction, UnpackError, UnpackLimits, extract};
 
-/// Files below a root.
+/// The files under a root directory.
 #[derive(Debug, Clone, Copy)]
 pub struct Files<'a> {
     root: BorrowedFd<'a>,
 }
 
 impl<'a> Files<'a> {
-    /// For an open directory.
+    /// Uses an open directory as the root.
     #[must_use]
     pub const fn new(root: BorrowedFd<'a>) -> Self {
         Self { root }
     }
 
-    /// Opens what is at a path, links followed, with `O_PATH`.
-    ///
-    /// # Errors
-    /// If there is nothing, or it cannot be opened.
+    /// Opens a path with `O_PATH`, following symlinks.
     pub fn open(&self, path: &str) -> io::Result<OwnedFd> {
         root_path::open(self.root, path, libc::O_PATH, Links::Follow)
     }
 
-    /// The same for a path that need not be UTF-8.
-    ///
-    /// # Errors
-    /// If there is nothing, or it cannot be opened.
+    /// Like `open`, for a path that need not be UTF-8.
     pub fn open_bytes(&self, path: &[u8]) -> io::Result<OwnedFd> {
         let resolve = libc::RESOLVE_IN_ROOT | libc::RESOLVE_NO_MAGICLINKS;
         openat2(self.root, &c_string([b"./", path].concat())?, libc::O_PATH, resolve)
     }
 
-    /// Opens a file for reading, links followed.
-    ///
-    /// # Errors
-    /// If there is none, or it cannot be opened.
+    /// Opens a regular file for reading, following symlinks.
     pub fn read(&self, path: &str) -> io::Result<std::fs::File> {
         let flags = libc::O_RDONLY | libc::O_NONBLOCK | libc::O_NOCTTY;
         let file = std::fs::File::from(root_path::open(self.root, path, flags, Links::Follow)?);
         match file.metadata()?.is_file() {
             true => Ok(file),
-            false => Err(io::Error::new(io::ErrorKind::InvalidInput, "it is no file")),
+            false => Err(io::Error::new(io::ErrorKind::InvalidInput, "it is not a regular file")),
         }
     }
 
-    /// Whether something is at a path. A link at the path itself is not followed.
+    /// Whether a path exists. Does not follow a final symlink.
     #[must_use]
     pub fn exists(&self, path: &str) -> bool {
         root_path::open(self.root, path, libc::O_PATH | libc::O_NOFOLLOW, Links::Follow).is_ok()
     }
 
-    /// Whether a directory is at a path, links followed.
+    /// Whether a path is a directory, following symlinks.
     #[must_use]
     pub fn is_directory(&self, path: &str) -> bool {
         self.open(path).is_ok_and(|found| is_directory(found.as_fd()))
     }
 
-    /// Whether a directory is at a path, and no link to one.
+    /// Whether a path is a directory and not a symlink to one.
     #[must_use]
     pub fn is_real_directory(&self, path: &str) -> bool {
         let found = root_path::open(self.root, path, libc::O_PATH | libc::O_NOFOLLOW, Links::Follow);
         found.is_ok_and(|found| is_directory(found.as_fd()))
     }
 
-    /// The target of the symbolic link at a path. None if there is none.
+    /// The target of the symlink at a path, if it is one.
     #[must_use]
     pub fn link(&self, path: &str) -> Option<String> {
         let found = root_path::open(self.root, path, libc::O_PATH | libc::O_NOFOLLOW, Links::Follow).ok()?;
         nix::fcntl::readlinkat(found, "").ok()?.into_string().ok()
     }
 
-    /// Makes a directory and those above it, where they are missing, with this owner and mode. As with mkdir(2), they inherit the
-    /// setgid bit, and without an owner also the group that goes with it.
+    /// Creates a directory and its missing parents with this owner and mode. As with mkdir(2), they inherit the setgid
+    /// bit and, if no owner is given, the corresponding group.
     ///
     /// # Errors
-    /// If something else is there, or the file system refuses.
+    /// Fails if a component is not a directory, or on an I/O error.
     pub fn make_directory(&self, path: &str, owner: Option<(u32, u32)>, mode: u32) -> io::Result<()> {
         let path = clean(path);
         let mut reached = String::new();
@@ -94,7 +85,7 @@ impl<'a> Files<'a> {
         for name in path.split('/').filter(|name| !name.is_empty()) {
             reached.push('/');
             reached.push_str(name);
-            // From the root each time, so absolute links stay inside.
+            // Resolve from the root each time, so that absolute symlinks stay inside.
             above = match self.open(&reached) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     let parent = fstat(&above)?;
@@ -103,23 +94,23 @@ impl<'a> Files<'a> {
                     mkdirat(above.as_fd(), name, Mode::from_bits_truncate(0o755))?;
                     let flags = nix::fcntl::AtFlags::AT_SYMLINK_NOFOLLOW;
                     fchownat(&above, name, Some(Uid::from_raw(owner.0)), Some(Gid::from_raw(owner.1)), flags)?;
-                    // Not before, because a change of the owner clears special bits.
+                    // Set the mode after chown, which clears the special bits.
                     fchmodat(&above, name, Mode::from_bits_truncate(mode | setgid), FchmodatFlags::FollowSymlink)?;
                     self.open(&reached)?
                 }
                 found => found?,
             };
             if !is_directory(above.as_fd()) {
-                return Err(io::Error::new(io::ErrorKind::NotADirectory, format!("{reached} is no directory")));
+                return Err(io::Error::new(io::ErrorKind::NotADirectory, format!("{reached} is not a directory")));
             }
         }
         Ok(())
     }
 
-    /// The numbers of `USER[:GROUP]`. A user's number without a group is also the group's, as in `COPY --chown`.
+    /// Resolves `USER[:GROUP]` to ids. As in `COPY --chown`, a numeric user without a group is also used as the group.
     ///
     /// # Errors
-    /// If the account files do not have a name. The text is for people.
+    /// Returns a user-facing message if a name is not in the account files.
     pub fn owner(&self, text: &str) -> Result<(u32, u32), String> {
         if let Ok(number) = text.parse() {
             return Ok((number, number));
@@ -130,7 +121,7 @@ impl<'a> Files<'a> {
     /// Unpacks an archive into a directory.
     ///
     /// # Errors
-    /// If the archive is damaged or larger than the limits, or the file system refuses.
+    /// Fails if the archive is corrupt or exceeds the limits, or on an I/O error.
     pub fn extract(
         &self,
         archive: impl Read,
@@ -148,10 +139,10 @@ impl<'a> Files<'a> {
         extract(&mut TarReader::new(archive), root, limits, into).map(drop)
     }
 
-    /// The names in a directory, in order.
+    /// The sorted names in a directory.
     ///
     /// # Errors
-    /// If it is none, cannot be read, or has a name that is not UTF-8.
+    /// Fails if it cannot be read or has a non-UTF-8 name.
     pub fn names(&self, path: &str) -> io::Result<Vec<String>> {
         let found = self.open(path)?;
         let mut names = Vec::new();
@@ -163,10 +154,7 @@ impl<'a> Files<'a> {
         Ok(names)
     }
 
-    /// Removes a file, or a directory with everything in it. A link at the path itself is not followed.
-    ///
-    /// # Errors
-    /// If there is none, or the file system refuses.
+    /// Removes a file or a directory tree. Does not follow a final symlink.
     pub fn remove(&self, path: &str) -> io::Result<()> {
         let path = path.trim_end_matches('/');
         let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
@@ -182,7 +170,7 @@ impl<'a> Files<'a> {
     }
 }
 
-/// Whether a descriptor is that of a directory.
+/// Whether a file descriptor refers to a directory.
 fn is_directory(found: BorrowedFd<'_>) -> bool {
     fstat(found).is_ok_and(|status| status.st_mode & libc::S_IFMT == libc::S_IFDIR)
 }

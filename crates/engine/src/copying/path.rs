@@ -1,5 +1,5 @@
-//! Paths in a container: their properties, and the destination of an archive. The kernel resolves them below the root of the
-//! view.
+//! Paths in a container: their metadata, and the destination of an archive. The kernel resolves them within the view's
+//! root.
 
 pub(super) use stack_units::path::clean_from_root as clean;
 
@@ -14,18 +14,17 @@ use stack_shim::root_path::{self, Links};
 
 use super::PathStat;
 
-/// Something that a path leads to.
+/// A resolved path.
 pub(crate) struct Found {
-    /// Of the very thing, with `O_PATH`.
+    /// An `O_PATH` descriptor of the file itself.
     pub held: OwnedFd,
-    /// The stat.
     pub stat: PathStat,
-    /// What it is called in an archive.
+    /// Its name in an archive.
     pub archived: Vec<u8>,
 }
 
-/// A path as Docker reads it: from the root whatever it begins with, `..` taken by name, and a slash or `/.` at the end kept,
-/// which asks for what is behind a link.
+/// Normalizes a path like Docker: always absolute, with `..` resolved lexically. A trailing slash or `/.` is kept,
+/// since it means following a symlink.
 pub(super) fn absolute(path: &str) -> String {
     let mut text = clean(path);
     if path == "." || path.ends_with("/.") {
@@ -36,13 +35,13 @@ pub(super) fn absolute(path: &str) -> String {
     text
 }
 
-/// The last part of a path, as Go's `filepath.Base` has it.
+/// The last component of a path, like Go's `filepath.Base`.
 fn base(path: &str) -> &str {
     let trimmed = path.trim_end_matches('/');
     if trimmed.is_empty() { "/" } else { trimmed.rsplit('/').next().unwrap_or(trimmed) }
 }
 
-/// What is at a path. A symbolic link at its end is not followed, unless a slash comes after it.
+/// Resolves a path. A final symlink is only followed if it has a trailing slash.
 pub(crate) fn examine(root: BorrowedFd<'_>, path: &str) -> io::Result<Found> {
     let path = absolute(path);
     let held = root_path::open(root, &path, libc::O_PATH | libc::O_NOFOLLOW, Links::Follow)?;
@@ -60,12 +59,12 @@ pub(crate) fn examine(root: BorrowedFd<'_>, path: &str) -> io::Result<Found> {
     Ok(Found { held, stat, archived: name })
 }
 
-/// Where a link leads in the end, or as far as it leads.
+/// Resolves a symlink as far as possible.
 fn target(root: BorrowedFd<'_>, path: &str, link: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
     if let Ok(end) = root_path::open(root, path, libc::O_PATH, Links::Follow) {
         return place(root, end.as_fd());
     }
-    // It leads nowhere: by its name, then.
+    // The symlink is dangling, so resolve it lexically.
     let target = readlinkat(link, "")?.into_vec();
     if target.starts_with(b"/") {
         return Ok(absolute(&String::from_utf8_lossy(&target)).into_bytes());
@@ -74,25 +73,23 @@ fn target(root: BorrowedFd<'_>, path: &str, link: BorrowedFd<'_>) -> io::Result<
     Ok(absolute(&format!("{above}/{}", String::from_utf8_lossy(&target))).into_bytes())
 }
 
-/// The true path of something below the root, absolute.
+/// The canonical absolute path of an open file, relative to the root.
 fn place(root: BorrowedFd<'_>, found: BorrowedFd<'_>) -> io::Result<Vec<u8>> {
     let real = |fd: BorrowedFd<'_>| readlink(format!("/proc/self/fd/{}", fd.as_raw_fd()).as_str());
     let (root, found) = (real(root)?, real(found)?);
-    // The root of a mount without a place on the host is `/`.
+    // The root of a detached mount shows as `/`.
     let root = root.as_bytes().strip_suffix(b"/").unwrap_or(root.as_bytes());
     let below = found.as_bytes().strip_prefix(root).unwrap_or(found.as_bytes());
     Ok(if below.is_empty() { b"/".to_vec() } else { below.to_vec() })
 }
 
-/// Why an archive cannot go to a path.
+/// Why an archive cannot be extracted at a path.
 pub(crate) enum NoExtraction {
-    /// It is no directory.
     NotADirectory,
-    /// It cannot be looked at.
     Io(io::Error),
 }
 
-/// The directory that an archive goes into, links followed: its true path, without a leading slash.
+/// The canonical path of the directory to extract into, without a leading slash. Follows symlinks.
 pub(crate) fn extraction_point(root: BorrowedFd<'_>, path: &str) -> Result<Vec<u8>, NoExtraction> {
     let found = root_path::open(root, &absolute(path), libc::O_PATH, Links::Follow).map_err(NoExtraction::Io)?;
     let status = fstat(&found).map_err(|errno| NoExtraction::Io(errno.into()))?;
@@ -103,7 +100,7 @@ pub(crate) fn extraction_point(root: BorrowedFd<'_>, path: &str) -> Result<Vec<u
     Ok(place.strip_prefix(b"/").unwrap_or(&place).to_vec())
 }
 
-/// Whether a directory of the container lies at or below what is mounted at `target`.
+/// Whether a container directory is at or under the mount `target`.
 pub(super) fn is_within(directory: &[u8], target: &str) -> bool {
     let directory = std::path::Path::new(OsStr::from_bytes(directory));
     directory.starts_with(target.trim_matches('/'))
@@ -117,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_as_docker_reads_them() {
+    fn paths_are_normalized_like_docker() {
         for (given, expected, name) in [
             ("/etc/passwd", "/etc/passwd", "passwd"),
             ("etc", "/etc", "etc"),
@@ -133,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn links_lead_where_the_container_sees_them_lead() {
+    fn symlinks_resolve_as_in_the_container() {
         let outside = tempfile::tempdir().unwrap();
         let root = outside.path().join("root");
         fs::create_dir_all(root.join("etc/deep")).unwrap();

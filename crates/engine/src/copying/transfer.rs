@@ -1,4 +1,4 @@
-//! Streams an archive from the writing thread to the client, at the client's speed.
+//! Streams an archive from the writing thread to the client, with backpressure.
 
 use std::io::{self, Write};
 use std::pin::Pin;
@@ -9,12 +9,13 @@ use futures::Stream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-/// How many pieces may wait.
+/// Maximum number of queued chunks.
 const PIECES: usize = 8;
-/// How large a piece is, at least, but for the last.
+/// Minimum size of every chunk but the last.
 const PIECE: usize = 64 << 10;
 
-/// The pieces of an archive. One that ends before its end was written fails, so that it is not taken for whole.
+/// A stream of archive chunks. It fails if the writer does not finish, so that a truncated archive is not mistaken for
+/// a complete one.
 pub struct ArchiveStream {
     receiver: mpsc::Receiver<Option<Bytes>>,
     over: bool,
@@ -35,19 +36,19 @@ impl Stream for ArchiveStream {
             }
             None => {
                 self.over = true;
-                Some(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the copy was broken off")))
+                Some(Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the copy was interrupted")))
             }
         })
     }
 }
 
-/// The side that writes. Blocking; dropped without [`PieceWriter::finish`], it makes the stream fail.
+/// The blocking writer side. Dropping it without [`PieceWriter::finish`] makes the stream fail.
 pub struct PieceWriter {
     sender: mpsc::Sender<Option<Bytes>>,
     buffer: Vec<u8>,
 }
 
-/// The two sides of an archive on its way, which breaks off when it is cancelled, also where nobody takes it or writes it.
+/// Creates both sides of an archive stream. Cancellation aborts it even if the reader or writer is stalled.
 #[must_use]
 pub fn outgoing(cancelled: CancellationToken) -> (PieceWriter, ArchiveStream) {
     let (sender, mut written) = mpsc::channel(PIECES);
@@ -67,10 +68,10 @@ impl PieceWriter {
         self.sender.blocking_send(piece).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Everything is written.
+    /// Marks the archive as complete.
     ///
     /// # Errors
-    /// When nobody takes it any more.
+    /// Fails if the reader is gone.
     pub fn finish(mut self) -> io::Result<()> {
         self.flush()?;
         self.send(None)
@@ -102,7 +103,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn what_breaks_off_is_not_taken_for_whole() {
+    async fn interrupted_archive_fails_the_stream() {
         let (mut writer, stream) = outgoing(CancellationToken::new());
         let writing = std::thread::spawn(move || {
             writer.write_all(&[1; 3 * PIECE]).unwrap();
@@ -119,7 +120,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_taker_that_stalls_holds_nobody_once_it_is_cancelled() {
+    async fn cancellation_unblocks_the_writer_of_a_stalled_reader() {
         let cancel = CancellationToken::new();
         let (mut writer, stream) = outgoing(cancel.clone());
         let writing = std::thread::spawn(move || {

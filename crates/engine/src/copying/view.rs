@@ -1,4 +1,5 @@
-//! Mounts the file system of a container in the mount namespace of one thread. The kernel removes the mounts with the thread.
+//! Mounts a container's file system in one thread's mount namespace. The kernel removes the mounts when the thread
+//! exits.
 
 use std::fs::{self, File};
 use std::io;
@@ -20,45 +21,41 @@ use super::{CopyError, path};
 use crate::container::{ContainerId, OverlayDirectories};
 use crate::image::owners::Owners;
 
-/// What the root is made of.
+/// The source of the view's root.
 #[derive(Debug)]
 pub(crate) enum Base {
-    /// The container runs: its own overlay, taken out of its mount namespace.
+    /// A running container's overlay, cloned from its mount namespace.
     Running {
-        /// That namespace.
+        /// The container's mount namespace.
         mounts: OwnedFd,
-        /// Its user namespace, where that is not the host's: there its files have other owners than on the disk.
+        /// Its user namespace, if it has one. File owners there differ from those on disk.
         users: Option<(OwnedFd, IdRange)>,
     },
-    /// It does not run, and shall be written to: its overlay. Nobody else may have it mounted.
+    /// A stopped container's overlay, for writing. It must not be mounted elsewhere.
     Written,
-    /// It does not run, and is only read: its layers below one that is thrown away.
+    /// A stopped container's layers under a throwaway upper layer, for reading.
     Read,
 }
 
-/// What is mounted in a container.
+/// One of a container's mounts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ViewMount {
     /// Absolute, in the container.
     pub target: String,
-    /// The cause.
     pub source: ViewSource,
-    /// Only that of it.
+    /// Mount only this path within the source.
     pub subpath: Option<String>,
-    /// With what is mounted below it on the host.
+    /// Include the host's submounts.
     pub recursive: bool,
-    /// The container may not write to it.
     pub read_only: bool,
-    /// It gets what the image has there, where it is empty.
+    /// Populate it from the image if it is empty.
     pub copy_up: bool,
-    /// In a user namespace its files belong to whom they belong on the disk.
+    /// In a user namespace, use an idmapped mount so that files keep their owners.
     pub mapped: bool,
 }
 
-/// What is mounted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum ViewSource {
-    /// A path of the host.
     Path(PathBuf),
     /// The layers of an image, the topmost first.
     Image(Vec<PathBuf>),
@@ -74,21 +71,21 @@ impl ViewSource {
     }
 }
 
-/// A view, before it is made.
+/// The specification of a view.
 #[derive(Debug)]
 pub(crate) struct ViewPlan {
     pub id: ContainerId,
     pub overlay: OverlayDirectories,
     pub base: Base,
-    /// Outer ones first.
+    /// Parents first.
     pub mounts: Vec<ViewMount>,
-    /// Made if it is missing: clients copy into it before the first start.
+    /// Created if missing, since clients copy into it before the first start.
     pub working_dir: Option<String>,
-    /// A directory to mount it on; only the thread sees that.
+    /// The directory to mount the view on. Only this thread sees the mount.
     pub mountpoint: PathBuf,
 }
 
-/// A view. It must be dropped on the thread that made it.
+/// A mounted view. It must be dropped on the thread that created it.
 pub(crate) struct View {
     id: ContainerId,
     root: Option<OwnedFd>,
@@ -98,28 +95,29 @@ pub(crate) struct View {
 }
 
 impl View {
-    /// Makes a view. The thread leaves the mounts of its process for good, so it must be one that does nothing else.
+    /// Mounts a view. The calling thread permanently leaves the process's mount namespace, so it must be a dedicated
+    /// one.
     ///
     /// # Errors
-    /// When the kernel refuses, or something that is mounted in the container is not there.
+    /// Fails on a kernel error or if a mount source is missing.
     pub fn open(plan: ViewPlan) -> Result<Self, CopyError> {
         let id = plan.id.clone();
         let failed = |action: &'static str| {
             let id = plan.id.clone();
             move |source: io::Error| CopyError::View { action, id, source }
         };
-        // Before the mounts are left, as another thread has to go where the container's are.
+        // Do this before unsharing, since a helper thread must enter the container's mount namespace.
         let taken = match &plan.base {
-            Base::Running { mounts, .. } => Some(take_root(mounts).map_err(failed("take the root file system"))?),
+            Base::Running { mounts, .. } => Some(take_root(mounts).map_err(failed("clone the root file system"))?),
             Base::Written | Base::Read => None,
         };
         unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)
             .map_err(io::Error::from)
-            .map_err(failed("leave the host's mounts"))?;
-        // What the host unmounts goes here, too; what is mounted here is not seen there.
+            .map_err(failed("create a private mount namespace"))?;
+        // Slave propagation: the host's unmounts apply here, but our mounts stay invisible to the host.
         mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)
             .map_err(io::Error::from)
-            .map_err(failed("leave the host's mounts"))?;
+            .map_err(failed("create a private mount namespace"))?;
         let users = match &plan.base {
             Base::Running { users, .. } => users.as_ref(),
             Base::Written | Base::Read => None,
@@ -133,7 +131,7 @@ impl View {
         let mut owners = Owners::default();
         if let Some((_, ids)) = users {
             owners = Owners::shifted(ids.first, ids.count);
-            credentials::make_files_as(ids.first, ids.first).map_err(failed("make files for its root"))?;
+            credentials::make_files_as(ids.first, ids.first).map_err(failed("create files as its root user"))?;
         }
         let is_running = taken.is_some();
         let mut view = Self { id, root: None, mounts: plan.mounts, mountpoint: plan.mountpoint, owners };
@@ -145,10 +143,10 @@ impl View {
         let root = root.map_err(failed("mount the root file system"))?;
         if let Some(path) = &plan.working_dir {
             root_path::open_or_make(root.as_fd(), path, Make::Directory, Links::Follow)
-                .map_err(failed("make the working directory"))?;
+                .map_err(failed("create the working directory"))?;
         }
         let mounts: Vec<_> = view.mounts.iter().zip(sources).collect();
-        // Before the first mount, which could cover the image's files for a volume below it.
+        // Copy before the first mount, which could hide the image's files for a volume under it.
         for (mount, source) in
             mounts.iter().filter(|(mount, source)| mount.copy_up && source.is_directory && !is_running)
         {
@@ -162,23 +160,17 @@ impl View {
         Ok(view)
     }
 
-    /// The root of the container's file system.
-    ///
-    /// # Errors
-    /// Never after it was made.
+    /// The root of the container's file system. Never fails once the view is open.
     pub fn root(&self) -> Result<BorrowedFd<'_>, CopyError> {
         self.root.as_ref().map(std::os::fd::AsFd::as_fd).ok_or(CopyError::Broken)
     }
 
-    /// How the owners of its files relate to those that the container knows.
+    /// How file owners in the view map to the container's ids.
     pub fn owners(&self) -> Owners {
         self.owners
     }
 
-    /// Whether a directory, by its true path, can be written to by the container.
-    ///
-    /// # Errors
-    /// When it cannot.
+    /// Checks that the container could write to the directory at this canonical path.
     pub fn check_writable(&self, directory: &[u8], read_only_root: bool) -> Result<(), CopyError> {
         let innermost = self.mounts.iter().rev().find(|mount| path::is_within(directory, &mount.target));
         match innermost {
@@ -192,12 +184,12 @@ impl View {
 impl Drop for View {
     fn drop(&mut self) {
         self.root = None;
-        // Now and not at the thread's end: whoever waits for this may mount the same overlay next. What is mounted in a view
-        // hides what is below it, so there are up to two.
+        // Unmount now rather than at thread exit, since the caller may mount the same overlay next. Up to two mounts
+        // are stacked here.
         for _ in 0..2 {
             if let Err(errno) = umount2(&self.mountpoint, MntFlags::MNT_DETACH) {
                 if errno != nix::errno::Errno::EINVAL {
-                    tracing::debug!(container = %self.id, %errno, "a view is unmounted by its thread's end alone");
+                    tracing::debug!(container = %self.id, %errno, "could not unmount a view; it is unmounted when its thread exits");
                 }
                 return;
             }
@@ -205,18 +197,18 @@ impl Drop for View {
     }
 }
 
-/// The root of the mounts of a container that runs, by itself, as a mount that is nowhere yet.
+/// Clones a running container's root mount, without submounts, as a detached mount.
 fn take_root(namespace: &OwnedFd) -> io::Result<OwnedFd> {
     let take = || -> io::Result<OwnedFd> {
-        // Only a thread that shares its directories with no other can change its mounts.
+        // A thread can only switch mount namespaces if it does not share its file system attributes.
         unshare(CloneFlags::CLONE_FS)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
         clone_tree(None, c"/", false)
     };
     let tree = std::thread::scope(|scope| scope.spawn(take).join())
-        .map_err(|_| io::Error::other("the thread that was to do it has failed"))??;
+        .map_err(|_| io::Error::other("the helper thread failed"))??;
     if fstatfs(&tree)?.filesystem_type() != OVERLAYFS_SUPER_MAGIC {
-        return Err(io::Error::other("the container has put something else in the place of its root"));
+        return Err(io::Error::other("the container has replaced its root mount"));
     }
     Ok(tree)
 }
@@ -232,7 +224,7 @@ struct Source {
     is_directory: bool,
 }
 
-/// Takes hold of what is to be mounted.
+/// Opens a mount's source.
 fn take(
     id: &ContainerId,
     mount: &ViewMount,
@@ -264,7 +256,7 @@ fn take(
 fn mounted(tree: &OwnedFd, mountpoint: &Path) -> io::Result<OwnedFd> {
     let target = File::open(mountpoint)?;
     move_mount(tree.as_fd(), target.as_fd())?;
-    // Opened anew, so that it is the mount's root and not the directory below.
+    // Reopen it to get the mount's root rather than the directory underneath.
     Ok(File::open(mountpoint)?.into())
 }
 
@@ -275,15 +267,15 @@ fn mount_overlay(directories: &OverlayDirectories, mountpoint: &Path) -> io::Res
         work: directories.work.clone(),
         mountpoint: mountpoint.to_owned(),
         read_only: false,
-        // Whoever copies is no process of the container.
+        // The copying thread is not a container process, so it needs no label.
         label: None,
         volatile: false,
     };
     mounted(&overlay(&root)?, mountpoint)
 }
 
-/// The container's layers below one in memory, in which directories for what is mounted can be made though nothing of the
-/// container is changed.
+/// Mounts the container's layers under a tmpfs upper layer, so that mountpoints can be created without changing the
+/// container.
 fn mount_read(directories: &OverlayDirectories, mountpoint: &Path) -> io::Result<OwnedFd> {
     let context = FilesystemContext::open("tmpfs")?;
     context.set("mode", c"700")?;
@@ -300,7 +292,7 @@ fn mount_read(directories: &OverlayDirectories, mountpoint: &Path) -> io::Result
     mount_overlay(&OverlayDirectories { lower, upper, work }, mountpoint)
 }
 
-/// Mounts something in the view, as a start of the container does.
+/// Attaches a mount in the view, as a container start would.
 fn attach(
     id: &ContainerId,
     root: BorrowedFd<'_>,
@@ -312,7 +304,7 @@ fn attach(
         let make = if source.is_directory { Make::Directory } else { Make::File };
         let target = if is_running {
             match root_path::open(root, &mount.target, libc::O_PATH, Links::Follow) {
-                // The container has moved it away.
+                // The container has moved the mountpoint.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
                 found => found?,
             }

@@ -18,10 +18,10 @@ use crate::container::{
 };
 use crate::overlay::OverlayContainer;
 
-/// The pause before a shim that could not be asked is asked again.
+/// Delay before retrying a shim query.
 const ASK_AGAIN: Duration = Duration::from_millis(100);
 
-/// What is known of a shim.
+/// The result of querying a shim.
 #[derive(Debug)]
 enum Found {
     Running {
@@ -30,15 +30,15 @@ enum Found {
         /// Nanoseconds since the Unix epoch.
         started_at: u64,
     },
-    /// There is none, or one whose program was never started, of a start that was cut short.
+    /// There is no shim, or an interrupted start left one that never ran its program.
     Ended,
-    /// It is there and says nothing.
+    /// The shim exists but does not respond.
     Silent,
 }
 
 impl Engine {
-    /// Ends containers whose records are damaged: nobody knows what they are, which addresses and ports they hold, or who
-    /// wants them. What there is of them is set aside. Answers what whoever runs the host should know.
+    /// Kills containers with damaged records, since their configuration, addresses, ports and owner are unknown, and
+    /// moves their directories aside. Returns warnings for the administrator.
     pub(super) async fn end_damaged(&self, damaged: Vec<(ContainerId, String)>) -> Vec<String> {
         let mut warnings = Vec::new();
         for (id, problem) in damaged {
@@ -48,22 +48,24 @@ impl Engine {
             let failures = self.inner.launcher.clear(&id, &groups).await;
             report(&id, &failures);
             let outcome = match self.inner.launcher.records.set_aside(&id, now()) {
-                Ok(place) => format!("its directory is kept as {}, remove it when it is of no use", place.display()),
+                Ok(place) => {
+                    format!("its directory was kept as {}; remove it when it is no longer needed", place.display())
+                }
                 Err(error) => full_text(&error),
             };
-            let warning = format!("{problem}: container {id} was ended, as nothing is known of it; {outcome}");
+            let warning = format!("{problem}: container {id} was killed because its state is unknown; {outcome}");
             tracing::error!("{warning}");
             warnings.push(warning);
         }
         warnings
     }
 
-    /// Clears away containers that were being made: nobody was told of them.
+    /// Removes containers whose creation was interrupted. No client has seen them.
     pub(super) async fn clear_unfinished(&self, unfinished: Vec<ContainerId>) {
         for id in unfinished {
             let mut failures = Vec::new();
             failures.extend(self.inner.roots.remove(id.as_str()).await.err().map(|error| full_text(&error)));
-            // Its directory last, which leads to the rest.
+            // Remove the directory last, since it is how the other leftovers are found.
             if failures.is_empty() {
                 failures.extend(self.inner.launcher.records.remove(&id).err().map(|error| full_text(&error)));
             }
@@ -71,12 +73,12 @@ impl Engine {
         }
     }
 
-    /// Finds the truth about every recorded container. Each shim has `patience` to answer; one that does not cannot be
-    /// worked with, so its container is ended, which says so.
+    /// Determines the actual state of every recorded container. A shim that does not respond within `patience` is
+    /// unmanageable, so its container is killed with an explanatory error.
     ///
     /// # Errors
-    /// When this process has no means to ask a shim, files to open perhaps: that says nothing about the container, which
-    /// goes on.
+    /// Fails if this process lacks the resources to query a shim, such as file descriptors. The container keeps
+    /// running.
     pub(super) async fn adopt(&self, known: Vec<Record>, patience: Duration) -> Result<(), OpenError> {
         let deadline = Instant::now() + patience;
         let questions = known.into_iter().map(|record| async move {
@@ -97,7 +99,7 @@ impl Engine {
                     tracing::error!(
                         container = %record.id,
                         seconds = patience.as_secs(),
-                        "its shim does not answer: the container is ended"
+                        "its shim is not responding; killing the container"
                     );
                     crate::container::kill_shims_of("run", &self.inner.launcher.run_directory(&record.id));
                     silent.insert(record.id.clone());
@@ -107,7 +109,7 @@ impl Engine {
         }
         let ids: Vec<String> = live.iter().map(|(record, ..)| record.id.to_string()).collect();
         if let Err(error) = self.inner.launcher.networking.networks.adopt(&ids).await {
-            tracing::warn!(error = full_text(&error), "not everything about the networks could be adopted");
+            tracing::warn!(error = full_text(&error), "could not fully restore the networks");
         }
         let on_overlays = live.iter().filter_map(|(record, _, pid, _)| {
             let mut endpoints = record.config.overlays.clone();
@@ -122,7 +124,7 @@ impl Engine {
         for (record, ..) in &live {
             for volume in crate::container::volumes(&record.id, &record.config, &record.image) {
                 if let Err(error) = self.volumes().mount(&volume.name, record.id.as_str()) {
-                    tracing::warn!(container = %record.id, error = full_text(&error), "a volume is not there");
+                    tracing::warn!(container = %record.id, error = full_text(&error), "a volume is missing");
                 }
             }
         }
@@ -139,7 +141,7 @@ impl Engine {
                 tracing::warn!(
                     container = %record.id,
                     error = full_text(&error),
-                    "the container has no name server"
+                    "the container has no DNS server"
                 );
             }
         }
@@ -178,7 +180,7 @@ impl Engine {
             if record.state != before
                 && let Err(error) = self.inner.launcher.records.save(&record)
             {
-                tracing::warn!(container = %record.id, error = full_text(&error), "could not record the end");
+                tracing::warn!(container = %record.id, error = full_text(&error), "could not record the exit");
             }
             let state = match &record.state {
                 RecordedState::Exited(status) => ContainerState::Exited(status.clone()),
@@ -190,13 +192,13 @@ impl Engine {
             let slot = Arc::new(Slot::new(record, state));
             locked(&self.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
             if ended {
-                // What it wrote last may not have been sent.
+                // Its last log output may not have been forwarded yet.
                 self.ship(&slot);
                 self.remove_if_asked(&slot);
                 settled.push((Arc::clone(&slot), before));
             }
             if removing && let Err(error) = self.remove(&id, RemoveOptions { force: true, volumes }).await {
-                tracing::warn!(container = %id, error = full_text(&error), "a removal could not be completed");
+                tracing::warn!(container = %id, error = full_text(&error), "could not complete a removal");
             }
         }
         self.start_with_daemon(&settled);
@@ -205,15 +207,15 @@ impl Engine {
 }
 
 impl Engine {
-    /// What a crash may have cut short for a container that runs: its limits are those of its record, and it is not held still
-    /// for an image that nobody makes any more.
+    /// Completes changes to a running container that a crash may have interrupted: applies the limits in its record,
+    /// and resumes it if it was paused for a commit.
     async fn complete_change(&self, record: &Record) {
         let (launcher, record) = (self.inner.launcher.clone(), record.clone());
         let work = move || {
             let id = &record.id;
             if let Err(error) = launcher.limit(&record, &record.config.resources) {
                 let error = full_text(&error);
-                tracing::warn!(container = %id, error, "the limits of its record are not in force");
+                tracing::warn!(container = %id, error, "could not apply its recorded limits");
             }
             let held = launcher.held_file(id);
             if held.exists() {
@@ -226,13 +228,13 @@ impl Engine {
             }
         };
         if let Err(error) = tokio::task::spawn_blocking(work).await {
-            tracing::warn!(%error, "an interrupted change could not be completed");
+            tracing::warn!(%error, "could not complete an interrupted change");
         }
     }
 }
 
-/// Asks the shim of a run directory until it answers or the deadline has passed. Only a socket that is not there or that
-/// nobody listens to says that there is no shim.
+/// Queries the shim in a run directory until it responds or the deadline passes. Only a missing socket or a refused
+/// connection proves that there is no shim.
 async fn find(run: &Path, deadline: Instant) -> io::Result<Found> {
     loop {
         let failure = match timeout_at(deadline, ask(run)).await {
@@ -241,10 +243,10 @@ async fn find(run: &Path, deadline: Instant) -> io::Result<Found> {
             Err(_elapsed) => return Ok(Found::Silent),
         };
         if Instant::now() + ASK_AGAIN >= deadline {
-            // What this side lacks says nothing about the shim; whatever else comes in place of an answer is none.
+            // Local resource exhaustion says nothing about the shim. Any other error counts as no response.
             return if is_own_want(&failure) { Err(failure) } else { Ok(Found::Silent) };
         }
-        tracing::warn!(run = %run.display(), error = %failure, "could not ask a shim; trying again");
+        tracing::warn!(run = %run.display(), error = %failure, "could not query a shim; retrying");
         sleep(ASK_AGAIN).await;
     }
 }
@@ -257,7 +259,7 @@ async fn ask(run: &Path) -> io::Result<Found> {
     };
     match shim.ask(&Request::Describe).await? {
         Some(Response::State(State::Running { pid, started_at })) => Ok(Found::Running { shim, pid, started_at }),
-        // It ended as it was asked, so there is none, or it will be found so.
+        // It exited during the query. The next attempt will find no shim.
         None => Err(io::ErrorKind::ConnectionReset.into()),
         Some(_) => Ok(Found::Ended),
     }
@@ -277,12 +279,12 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_shim_is_gone_only_where_nobody_listens() {
+    async fn shim_is_only_gone_if_nothing_listens() {
         let place = tempfile::tempdir().unwrap();
         assert!(matches!(found(place.path()).await, Found::Ended), "no socket");
         let listener = UnixListener::bind(place.path().join(SOCKET_FILE)).unwrap();
         assert!(matches!(found(place.path()).await, Found::Silent), "nobody takes the connection");
-        // What is no answer is none.
+        // An invalid response counts as no response.
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let _ = stream.and_then(|mut stream| stream.write_all(b"\0\0\0\x07garbage"));

@@ -1,4 +1,4 @@
-//! Build steps: changes of files become a layer that only builds use.
+//! Build steps: file changes become a layer that only builds use.
 
 use std::io::Write;
 use std::path::PathBuf;
@@ -14,11 +14,11 @@ use crate::image::steps::{NewStep, bare_configuration};
 use crate::image::{self, Image, ImageStore};
 
 impl Engine {
-    /// Makes the image of a build step from a container that does not run, and keeps it under a pin. `mount_points`: paths without
-    /// links and without a leading slash. They and their parents are left out where the start made them and they are empty.
+    /// Creates and pins the image of a build step from a stopped container. `mount_points` are canonical paths without
+    /// a leading slash. They and their parents are omitted if the start created them and they are empty.
     ///
     /// # Errors
-    /// If there is no such container, or its changes cannot be read or stored.
+    /// Fails if the container does not exist, or its changes cannot be read or stored.
     pub async fn make_step(
         &self,
         id: &ContainerId,
@@ -27,7 +27,7 @@ impl Engine {
         mount_points: Vec<PathBuf>,
     ) -> Result<Image, CommitError> {
         let slot = self.slot(id).ok_or_else(|| CommitError::Missing { id: id.clone() })?;
-        // Its layer is not removed meanwhile.
+        // Keeps its layer from being removed meanwhile.
         let guard = slot.copies.share().await;
         if slot.current() == ContainerState::Removing {
             return Err(CommitError::Missing { id: id.clone() });
@@ -47,16 +47,16 @@ impl Engine {
     }
 }
 
-/// Changes of the files of an image.
+/// Changes to an image's files.
 pub(super) struct Changes<'a> {
-    /// The digest of its manifest.
+    /// The manifest digest.
     pub image: &'a Digest,
     pub overlay: &'a OverlayDirectories,
     pub ignored: Ignored<'a>,
 }
 
 impl Changes<'_> {
-    /// Makes an image with the changes as its last layer.
+    /// Creates an image with the changes as its top layer.
     pub fn make_step(
         &self,
         images: &ImageStore,

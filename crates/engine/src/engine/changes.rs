@@ -1,4 +1,4 @@
-//! Changes of existing containers: pause, name, limits, restart.
+//! Changes to existing containers: pause, name, limits, restart.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,23 +11,22 @@ use crate::container::{
 };
 use stack_faults::crash_point;
 
-/// What is to be different.
+/// An update to a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerChange {
-    /// All its limits.
+    /// Replaces all its limits.
     pub resources: Option<Resources>,
-    /// What happens when it ends.
     pub restart: Option<RestartPolicy>,
-    /// What it was asked for by, in its maker's words.
+    /// Replaces the stored original request.
     pub asked: Option<serde_json::Value>,
 }
 
 impl Engine {
-    /// Forgets what a container calls another one. False: it has no such link. What its `/etc/hosts` says stays until it starts
-    /// again.
+    /// Removes a container's link alias. Returns false if it has no such link. Its `/etc/hosts` is unchanged until the
+    /// next start.
     ///
     /// # Errors
-    /// When there is no such container, or it cannot be written down.
+    /// Fails if the container does not exist or its record cannot be saved.
     pub async fn unlink(&self, id: &ContainerId, alias: &str) -> Result<bool, ChangeError> {
         let slot = self.slot(id).ok_or_else(|| ChangeError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
@@ -42,18 +41,18 @@ impl Engine {
         Ok(true)
     }
 
-    /// Stops a running container's processes where they are.
+    /// Freezes a running container's processes.
     ///
     /// # Errors
-    /// When it does not run, is paused already, or the kernel refuses.
+    /// Fails if it is not running or already paused, or on a kernel error.
     pub async fn pause(&self, id: &ContainerId) -> Result<(), PauseError> {
         self.set_paused(id, true).await
     }
 
-    /// Lets a paused container go on.
+    /// Resumes a paused container.
     ///
     /// # Errors
-    /// When it is not paused, or the kernel refuses.
+    /// Fails if it is not paused, or on a kernel error.
     pub async fn unpause(&self, id: &ContainerId) -> Result<(), PauseError> {
         self.set_paused(id, false).await
     }
@@ -83,7 +82,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Lets a container that must end do so: one that is paused takes no signal.
+    /// Resumes a container that is being stopped, since frozen processes do not handle signals.
     pub(super) fn thaw(&self, slot: &Slot) {
         if !std::mem::take(&mut locked(&slot.data).paused) {
             return;
@@ -91,19 +90,19 @@ impl Engine {
         let record = slot.record();
         match cgroup::freeze(&record.cgroups, false) {
             Ok(()) => self.tell(&record.id, EventKind::Unpaused),
-            Err(error) => tracing::warn!(container = %record.id, %error, "a paused container could not be resumed"),
+            Err(error) => tracing::warn!(container = %record.id, %error, "could not resume a paused container"),
         }
     }
 
-    /// Gives a container another name.
+    /// Renames a container.
     ///
     /// # Errors
-    /// When there is no such container, another one has the name, or it cannot be recorded.
+    /// Fails if it does not exist, the name is taken, or the record cannot be saved.
     pub async fn rename(&self, id: &ContainerId, name: &str) -> Result<(), RenameError> {
         let slot = self.slot(id).ok_or_else(|| RenameError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
         let (before, record) = {
-            // Held over the look and the change, so that of two containers one gets the name.
+            // Hold the lock across the check and the change, so that only one container gets the name.
             let mut containers = locked(&self.inner.containers);
             if let Some(other) = containers.named(name) {
                 return Err(RenameError::Taken { name: name.to_owned(), other: other.clone() });
@@ -125,14 +124,14 @@ impl Engine {
         crash_point!("rename.recorded");
         self.tell_guest_names(id, &locked(&slot.data).record.clone());
         if let Err(error) = self.networks().rename(id.as_str(), name) {
-            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "its networks know its former name");
+            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "its network records still have its previous name");
         }
         crash_point!("rename.told");
         self.tell(id, EventKind::Renamed { before });
         Ok(())
     }
 
-    /// Whether this host can give the time for real-time processes that is asked for.
+    /// Checks that this host supports the requested real-time CPU budget.
     pub(super) fn check_realtime(&self, resources: &Resources) -> Result<(), SpecError> {
         let is_asked = resources.cpu_realtime_runtime_us.is_some() || resources.cpu_realtime_period_us.is_some();
         if is_asked && !cgroup::has_realtime(self.hierarchies()) {
@@ -141,10 +140,10 @@ impl Engine {
         Ok(())
     }
 
-    /// Changes a container's limits, at once where it runs, and what happens when it ends.
+    /// Updates a container's limits and restart policy. Limits apply immediately if it is running.
     ///
     /// # Errors
-    /// When there is none, the kernel refuses a limit, or it cannot be recorded.
+    /// Fails if it does not exist, the kernel rejects a limit, or the record cannot be saved.
     pub async fn update(&self, id: &ContainerId, change: ContainerChange) -> Result<(), ChangeError> {
         let slot = self.slot(id).ok_or_else(|| ChangeError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
@@ -177,13 +176,13 @@ impl Engine {
         Ok(())
     }
 
-    /// How many bytes of the disk a container has written beside its image; `None` where there is none or it cannot be read.
+    /// The disk usage of a container's writable layer, in bytes. `None` if it does not exist or cannot be read.
     pub async fn own_bytes(&self, id: &ContainerId) -> Option<u64> {
         let upper = self.slot(id)?.record().overlay.upper.clone();
         tokio::task::spawn_blocking(move || crate::volume::bytes_below(&upper).ok()).await.ok()?
     }
 
-    /// All that a container has used until now; `None` when it does not run.
+    /// A container's cumulative statistics. `None` if it is not running.
     #[must_use]
     pub fn statistics(&self, id: &ContainerId) -> Option<cgroup::Statistics> {
         let slot = self.slot(id)?;
@@ -193,16 +192,13 @@ impl Engine {
         Some(cgroup::statistics(&record.cgroups, has_own.then_some(pid)))
     }
 
-    /// The processes of a container, in order; none when it does not run.
+    /// A container's sorted pids. Empty if it is not running.
     #[must_use]
     pub fn pids(&self, id: &ContainerId) -> Vec<i32> {
         self.slot(id).map(|slot| cgroup::pids(&slot.record().cgroups)).unwrap_or_default()
     }
 
-    /// Stops a container if it runs, and starts it.
-    ///
-    /// # Errors
-    /// When it does not end, or cannot be started.
+    /// Stops a container if it is running, then starts it.
     pub async fn restart(
         &self,
         id: &ContainerId,
@@ -217,7 +213,7 @@ impl Engine {
         Ok(())
     }
 
-    /// Notes that somebody wants the container not to run, so that its policy does not start it again.
+    /// Records a manual stop, so that the restart policy does not restart the container.
     pub(super) async fn mark_stopped(&self, slot: &Slot) {
         if let Some(pending) = locked(&slot.data).pending.take() {
             pending.abort();
@@ -229,11 +225,11 @@ impl Engine {
         let record = Record { stopped: true, ..(*record).clone() };
         locked(&slot.data).record = Arc::new(record.clone());
         if let Err(error) = self.save(&record).await {
-            tracing::warn!(container = %record.id, error = stack_faults::full_text(&error), "that it was stopped is not recorded");
+            tracing::warn!(container = %record.id, error = stack_faults::full_text(&error), "could not record the manual stop");
         }
     }
 
-    /// After an end: starts the container again after a pause, if its policy says so. The slot's turn is held.
+    /// After an exit, schedules a restart if the policy calls for one. The caller holds the slot's `turn`.
     pub(super) fn restart_by_policy(&self, slot: &Arc<Slot>, status: &ExitStatus) {
         let record = slot.record();
         let is_ending = self.inner.ending.load(std::sync::atomic::Ordering::SeqCst);
@@ -247,26 +243,26 @@ impl Engine {
         self.start_later(slot, &mut data, pause);
     }
 
-    /// Starts a container after a pause, unless somebody stops or removes it first.
+    /// Starts a container after a delay, unless it is stopped or removed first.
     pub(super) fn start_later(&self, slot: &Arc<Slot>, data: &mut Data, pause: Duration) {
         let (engine, weak) = (self.clone(), Arc::downgrade(slot));
         let task = tokio::spawn(async move {
             tokio::time::sleep(pause).await;
             let Some(slot) = weak.upgrade() else { return };
             let id = slot.record().id.clone();
-            // From here on it cannot be given up half-way.
+            // Spawn a task, so that the start cannot be cancelled halfway.
             let started = tokio::spawn({
                 let (engine, id) = (engine.clone(), id.clone());
                 async move { engine.start_now(&id, true).await }
             });
             if let Ok(Err(error)) = started.await {
-                tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not be started again");
+                tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not restart the container");
             }
         });
         data.pending = Some(task.abort_handle());
     }
 
-    /// With the daemon, those start that shall run whenever it does.
+    /// Starts the containers whose policy is to run whenever the daemon does.
     pub(super) fn start_with_daemon(&self, ended: &[(Arc<Slot>, RecordedState)]) {
         for (slot, before) in ended {
             let record = slot.record();

@@ -1,4 +1,4 @@
-//! Commit: the changes of a container become a new layer of its image.
+//! Commit: a container's changes become a new layer on its image.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -16,14 +16,14 @@ use crate::image::pack::Packer;
 use crate::image::{self, CommitChanges, Image, Reference};
 use stack_faults::crash_point;
 
-/// Set by overlayfs, where it is told to, on what has its content elsewhere.
+/// The xattrs that overlayfs, if so configured, sets on entries whose content is in another layer.
 const ELSEWHERE: [&std::ffi::CStr; 2] = [c"trusted.overlay.redirect", c"trusted.overlay.metacopy"];
 
 impl Engine {
-    /// Makes an image of a container, and names it. `pause`: one that runs is held still meanwhile.
+    /// Creates a named image from a container. With `pause`, a running container is frozen meanwhile.
     ///
     /// # Errors
-    /// When there is no such container, its image is not there any more, or its changes cannot be read or kept.
+    /// Fails if the container or its image does not exist, or its changes cannot be read or stored.
     pub async fn commit(
         &self,
         id: &ContainerId,
@@ -31,7 +31,7 @@ impl Engine {
         changes: CommitChanges,
         pause: bool,
     ) -> Result<Image, CommitError> {
-        // On a task of its own: whoever goes away must not leave the container paused.
+        // Use a separate task, so that a cancelled caller does not leave the container paused.
         let (engine, id) = (self.clone(), id.clone());
         let task = tokio::spawn(async move { engine.commit_now(&id, name, changes, pause).await });
         task.await.unwrap_or(Err(CommitError::Interrupted))
@@ -45,7 +45,7 @@ impl Engine {
         pause: bool,
     ) -> Result<Image, CommitError> {
         let slot = self.slot(id).ok_or_else(|| CommitError::Missing { id: id.clone() })?;
-        // Its layer is not removed meanwhile.
+        // Keeps its layer from being removed meanwhile.
         let _guard = slot.copies.share().await;
         if slot.current() == ContainerState::Removing {
             return Err(CommitError::Missing { id: id.clone() });
@@ -74,7 +74,7 @@ impl Engine {
     }
 }
 
-/// Writes what a container has changed as a layer.
+/// Writes a container's changes as a layer.
 pub(super) fn pack(
     packer: &mut Packer<&mut dyn Write>,
     overlay: &OverlayDirectories,
@@ -103,7 +103,7 @@ pub(super) fn pack(
     })
 }
 
-/// The very thing at a path of the layer; `None` when it is there no more. No link is followed.
+/// Opens a path in the layer without following symlinks. `None` if it no longer exists.
 fn open(root: BorrowedFd<'_>, path: &Path) -> io::Result<Option<OwnedFd>> {
     let name = c_string(path.as_os_str().as_bytes())?;
     let resolve = libc::RESOLVE_BENEATH | libc::RESOLVE_NO_SYMLINKS;
@@ -114,7 +114,7 @@ fn open(root: BorrowedFd<'_>, path: &Path) -> io::Result<Option<OwnedFd>> {
     }
 }
 
-/// What hides a path in the layers below (OCI image specification, "Whiteouts").
+/// The whiteout entry that hides a path in lower layers (OCI image specification, "Whiteouts").
 fn whiteout(path: &Path) -> Vec<u8> {
     let name = path.file_name().unwrap_or_default().as_bytes();
     let mut whole = path.parent().map(|parent| parent.as_os_str().as_bytes().to_vec()).unwrap_or_default();
@@ -129,7 +129,7 @@ fn whiteout(path: &Path) -> Vec<u8> {
 fn is_elsewhere(found: &OwnedFd) -> bool {
     let Ok(path) = c_string(format!("/proc/self/fd/{}", found.as_raw_fd())) else { return false };
     ELSEWHERE.iter().any(|name| {
-        // SAFETY: both texts end with a zero byte, and no value is asked for, only its length.
+        // SAFETY: both strings are NUL-terminated, and only the value's length is requested.
         unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), std::ptr::null_mut(), 0) >= 0 }
     })
 }
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_hidden_is_named_by_its_marker() {
+    fn whiteout_is_named_after_the_hidden_path() {
         assert_eq!(whiteout(Path::new("etc/passwd")), b"etc/.wh.passwd");
         assert_eq!(whiteout(Path::new("file")), b".wh.file");
     }

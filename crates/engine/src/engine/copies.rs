@@ -1,4 +1,5 @@
-//! Locks for copies. A writable overlay may be mounted only once, so a start or removal waits for copies, with a limit.
+//! Locks for copies. A writable overlay can only be mounted once, so a start or removal waits for copies, up to a
+//! timeout.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -8,42 +9,40 @@ use tokio_util::sync::CancellationToken;
 
 use super::locked;
 
-/// The time that a start waits for copies before it breaks them off.
+/// How long a start waits for copies before cancelling them.
 pub(super) const PATIENCE: Duration = Duration::from_secs(10);
 
-/// The copies of one container.
+/// The copies in progress for one container.
 #[derive(Default)]
 pub(super) struct Copies {
     lock: Arc<RwLock<()>>,
     cancel: Mutex<CancellationToken>,
 }
 
-/// Held as long as a copy goes on.
+/// Held for the duration of a copy.
 pub(super) enum CopyGuard {
-    /// There may be others.
     Shared { _guard: OwnedRwLockReadGuard<()> },
-    /// There are no others.
     Alone { _guard: OwnedRwLockWriteGuard<()> },
 }
 
 impl Copies {
-    /// Begins a copy beside others.
+    /// Starts a copy that may run alongside others.
     pub async fn share(&self) -> CopyGuard {
         CopyGuard::Shared { _guard: Arc::clone(&self.lock).read_owned().await }
     }
 
-    /// Begins a copy when there are no others.
+    /// Starts an exclusive copy.
     pub async fn alone(&self) -> CopyGuard {
         CopyGuard::Alone { _guard: Arc::clone(&self.lock).write_owned().await }
     }
 
-    /// When it is cancelled, a copy that has begun breaks off.
+    /// The token that aborts the running copies.
     pub fn cancelled(&self) -> CancellationToken {
         locked(&self.cancel).clone()
     }
 
-    /// There are no copies any more: those that go on after a while are broken off. Until what is returned is dropped,
-    /// none begins.
+    /// Waits for all copies to finish, cancelling them after the timeout. No new copy starts until the guard is
+    /// dropped.
     pub async fn end(&self, patience: Duration) -> OwnedRwLockWriteGuard<()> {
         let mut alone = Box::pin(Arc::clone(&self.lock).write_owned());
         if let Ok(alone) = tokio::time::timeout(patience, &mut alone).await {
@@ -61,7 +60,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_start_waits_a_while_and_then_breaks_copies_off() {
+    async fn start_waits_for_copies_and_then_cancels_them() {
         let copies = Arc::new(Copies::default());
         let (one, other) = (copies.share().await, copies.share().await);
         let cancelled = copies.cancelled();

@@ -1,4 +1,4 @@
-//! Copies from and to containers. Each one runs in a thread that sees the container's file system; see `copying`.
+//! Copies from and to containers. Each runs on a thread that has the container's file system mounted; see `copying`.
 
 use std::fs::File;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
@@ -30,27 +30,27 @@ use crate::image::tar_reader::TarReader;
 use crate::image::unpack::{Extraction, UnpackLimits, extract};
 use stack_faults::crash_point;
 
-/// How long a container that is ending may take to have ended.
+/// How long to wait for an exiting container.
 const ENDING: Duration = Duration::from_secs(10);
 
-/// What a copy does.
+/// Whether a copy reads or writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Access {
     Read,
     Write,
 }
 
-/// Everything that the thread of a copy needs.
+/// The inputs of a copy's thread.
 struct Job {
     plan: ViewPlan,
     record: Arc<Record>,
     guard: CopyGuard,
     cancelled: CancellationToken,
-    /// Gives the volumes back that were mounted for the copy.
+    /// Releases the volumes that were mounted for the copy.
     volumes: VolumeUse,
 }
 
-/// Volumes that a copy has taken, as a container that runs does.
+/// Volumes that a copy holds in use, like a running container.
 struct VolumeUse {
     engine: Engine,
     user: String,
@@ -59,26 +59,23 @@ struct VolumeUse {
 impl Drop for VolumeUse {
     fn drop(&mut self) {
         for failure in self.engine.volumes().leave(&self.user) {
-            tracing::warn!(failure, "a volume stays mounted after a copy");
+            tracing::warn!(failure, "a volume is still mounted after a copy");
         }
     }
 }
 
 impl Engine {
-    /// What is at a path of a container.
-    ///
-    /// # Errors
-    /// When there is no such container or path, or it cannot be looked at.
+    /// The metadata of a path in a container.
     pub async fn stat_path(&self, id: &ContainerId, path: &str) -> Result<PathStat, CopyError> {
         let job = self.copy_job(id, Access::Read, true).await?;
         let (id, path) = (id.clone(), path.to_owned());
         on_view(job, move |view, _| Ok(find(&id, view.root()?, &path)?.stat)).await
     }
 
-    /// What is at a path of a container, with everything below it, as an archive.
+    /// Archives a path in a container recursively.
     ///
     /// # Errors
-    /// When there is no such container or path, or it cannot be looked at. What fails later breaks the archive off.
+    /// Fails if the container or path is missing or inaccessible. Later errors abort the stream.
     pub async fn archive(&self, id: &ContainerId, path: &str) -> Result<(PathStat, ArchiveStream), CopyError> {
         let job = self.copy_job(id, Access::Read, true).await?;
         let (writer, stream) = outgoing(job.cancelled.clone());
@@ -88,7 +85,7 @@ impl Engine {
             let found = match find(&container, view.root()?, &path) {
                 Ok(found) => found,
                 Err(error) => {
-                    // Whoever asked and is gone needs no answer.
+                    // The caller may be gone.
                     let _ = told.send(Err(error));
                     return Ok(());
                 }
@@ -104,10 +101,10 @@ impl Engine {
         Ok((stat, stream))
     }
 
-    /// The whole file system of a container as an archive, without its volumes.
+    /// Archives a container's whole file system, without its volumes.
     ///
     /// # Errors
-    /// When there is no such container, or it cannot be looked at. What fails later breaks the archive off.
+    /// Fails if the container is missing or inaccessible. Later errors abort the stream.
     pub async fn export(&self, id: &ContainerId) -> Result<ArchiveStream, CopyError> {
         let job = self.copy_job(id, Access::Read, false).await?;
         let (writer, stream) = outgoing(job.cancelled.clone());
@@ -125,12 +122,12 @@ impl Engine {
         Ok(stream)
     }
 
-    /// Puts an archive, plain or compressed by gzip, bzip2, xz or Zstandard, into a directory of a container. What comes after the
-    /// archive's end, or after what was refused, may not have been read.
+    /// Extracts an archive (plain, gzip, bzip2, xz or Zstandard) into a container's directory. Input after the
+    /// archive's end, or after a rejected entry, may be left unread.
     ///
     /// # Errors
-    /// When there is no such container or directory, the container may not write there, or the archive is damaged or hostile.
-    /// What was unpacked until then stays.
+    /// Fails if the container or directory is missing or read-only, or the archive is corrupt or malicious. Files
+    /// extracted so far are kept.
     pub async fn extract(
         &self,
         id: &ContainerId,
@@ -151,7 +148,7 @@ impl Engine {
             })?;
             view.check_writable(&directory, record.config.read_only)?;
             let user = record.config.user.as_deref().unwrap_or(&record.image.user);
-            // Without a user of its own its files belong to whom the archive says.
+            // If the container has no user, keep the owners from the archive.
             let owner = match options.as_container_user && !user.is_empty() {
                 true => {
                     let found = accounts::look_up(user, &[], root).map_err(|problem| CopyError::User { problem })?;
@@ -177,14 +174,14 @@ impl Engine {
         let mut copy = Box::pin(on_view(job, work));
         tokio::select! {
             outcome = &mut copy => outcome?,
-            // A client that stalls does not hold up the container's next start: what it sends is broken off then.
+            // A stalled client must not block the container's next start, which cancels the upload.
             _ = cancelled.run_until_cancelled(pump(archive, writer)) => copy.await?,
         }
         self.tell(id, EventKind::Extracted);
         Ok(())
     }
 
-    /// Decides how a container's files are to be seen, and keeps it so until the copy is over.
+    /// Decides how to access a container's files, and holds the locks that keep that valid until the copy ends.
     async fn copy_job(&self, id: &ContainerId, access: Access, with_volumes: bool) -> Result<Job, CopyError> {
         let missing = || CopyError::Missing { id: id.clone() };
         loop {
@@ -195,16 +192,16 @@ impl Engine {
                 ContainerState::Running { pid, .. } => match self.namespaces_of(&slot, pid).await {
                     Some((mounts, users)) => Base::Running { mounts, users: users.zip(slot.record().users) },
                     None => {
-                        // It is ending: its files can be had in a moment.
+                        // It is exiting, so its files will be available shortly.
                         drop(guard);
                         if !ended_within(&slot, ENDING).await {
-                            let source = std::io::Error::other("its shim does not answer");
+                            let source = std::io::Error::other("its shim is not responding");
                             return Err(CopyError::View { action: "reach its processes", id: id.clone(), source });
                         }
                         continue;
                     }
                 },
-                // Nobody starts it while this is held, but somebody may have begun before: those hold the state.
+                // The lock prevents new starts. A start that began earlier has already set the state.
                 ContainerState::Starting | ContainerState::Created | ContainerState::Exited(_) => match access {
                     Access::Read => Base::Read,
                     Access::Write => {
@@ -242,13 +239,12 @@ impl Engine {
         }
     }
 
-    /// The mount namespace of a container that runs, and its user namespace if that is not the host's. `None`: it does not
-    /// run any more.
+    /// A running container's mount namespace, and its user namespace if it has one. `None` if it has exited.
     async fn namespaces_of(&self, slot: &Slot, pid: i32) -> Option<(OwnedFd, Option<OwnedFd>)> {
         let open = |name: &str| File::open(format!("/proc/{pid}/ns/{name}")).ok().map(OwnedFd::from);
         let mounts = open("mnt")?;
         let users = if slot.record().users.is_some() { Some(open("user")?) } else { None };
-        // Its shim has not reaped it, so that what was opened is of that very process and of no other with its number.
+        // Confirm that the shim has not reaped the process, which rules out pid reuse.
         let mut shim = Shim::connect(&self.inner.launcher.run_directory(&slot.record().id)).await.ok()?;
         match shim.ask(&Request::Describe).await {
             Ok(Some(Response::State(State::Running { pid: now, .. }))) if now == pid => Some((mounts, users)),
@@ -256,7 +252,7 @@ impl Engine {
         }
     }
 
-    /// What is mounted in a container, but for what lies in memory alone. Volumes are taken in the name of `user`.
+    /// A container's mounts, except for tmpfs. Volumes are acquired on behalf of `user`.
     fn view_mounts(
         &self,
         record: &Record,
@@ -292,7 +288,8 @@ impl Engine {
                 continue;
             };
             if *create_host_path && !path.exists() {
-                let failed = |source| CopyError::View { action: "make the source of a mount", id: id.clone(), source };
+                let failed =
+                    |source| CopyError::View { action: "create the source of a mount", id: id.clone(), source };
                 std::fs::create_dir_all(path).map_err(failed)?;
             }
             all.push(ViewMount {
@@ -305,7 +302,7 @@ impl Engine {
                 mapped: *mapped,
             });
         }
-        // A running container has these mounted already. An archive could not replace them as mounts.
+        // A running container already has these mounted, and an archive could not replace them if they were mounts.
         let paths = if is_running || access == Access::Write { Default::default() } else { self.paths_of(id) };
         for (target, path) in
             [("/etc/hosts", paths.hosts), ("/etc/hostname", paths.hostname), ("/etc/resolv.conf", paths.resolver)]
@@ -355,13 +352,13 @@ impl Engine {
                 }
             }
         }
-        // Outer ones first, or they would hide those below them.
+        // Mount parents first, or they would hide their children.
         all.sort_by_key(|mount| mount.target.trim_end_matches('/').matches('/').count());
         Ok(all)
     }
 }
 
-/// Nobody else's.
+/// A unique name for holding volumes.
 fn user_name() -> String {
     static COPIES: AtomicU64 = AtomicU64::new(0);
     format!("copy {}", COPIES.fetch_add(1, Ordering::Relaxed))
@@ -390,18 +387,20 @@ fn write(
     Ok(packer.finish()?.finish()?)
 }
 
-/// Whoever takes an archive that breaks off sees that it does, and not why.
+/// Logs why an archive failed, since the client only sees the stream abort.
 fn report(id: &ContainerId, outcome: Result<(), PackError>) {
     match outcome {
         Ok(()) => {}
-        Err(PackError::Write(error)) => tracing::debug!(container = %id, %error, "the client of an archive is gone"),
+        Err(PackError::Write(error)) => {
+            tracing::debug!(container = %id, %error, "the client disconnected during an archive download")
+        }
         Err(error) => {
-            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "an archive broke off");
+            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "an archive download failed");
         }
     }
 }
 
-/// Does something with a view, on a thread of its own, and answers when that has ended and the view is gone.
+/// Runs `work` with a view on a dedicated thread, and returns once the view is unmounted.
 async fn on_view<T: Send + 'static>(
     job: Job,
     work: impl FnOnce(&View, &Record) -> Result<T, CopyError> + Send + 'static,
@@ -410,14 +409,14 @@ async fn on_view<T: Send + 'static>(
     let id = job.plan.id.clone();
     let run = move || {
         let Job { plan, record, guard, cancelled: _, volumes } = job;
-        // One more thread, as that one leaves the host's mounts for good, and volumes are given back among them.
+        // Use a second thread: it leaves the host's mount namespace permanently, but volumes must be released there.
         let viewing = || View::open(plan).and_then(|view| work(&view, &record));
         let outcome = std::thread::scope(|scope| scope.spawn(viewing).join()).unwrap_or(Err(CopyError::Broken));
         crash_point!("copy.ended");
-        // In this order: the next to mount the container's files finds nothing mounted.
+        // Release in this order, so that the next user of the container's files finds nothing mounted.
         drop(volumes);
         drop(guard);
-        // Whoever is gone needs no answer.
+        // The caller may be gone.
         let _ = answer.send(outcome);
     };
     let spawned = std::thread::Builder::new().name("container-files".to_owned()).spawn(run);
@@ -425,7 +424,7 @@ async fn on_view<T: Send + 'static>(
     answered.await.unwrap_or(Err(CopyError::Broken))
 }
 
-/// Lets a copy go on by itself, and answers when it has begun or cannot.
+/// Runs a copy in the background, and returns once it has started or failed.
 async fn begun<T: Send + 'static>(
     copy: impl Future<Output = Result<(), CopyError>> + Send + 'static,
     heard: oneshot::Receiver<Result<T, CopyError>>,
@@ -433,7 +432,7 @@ async fn begun<T: Send + 'static>(
     let copy = tokio::spawn(copy);
     match heard.await {
         Ok(begun) => begun,
-        // It has ended before it began.
+        // It ended before reporting its start.
         Err(_) => match copy.await {
             Ok(Err(error)) => Err(error),
             Ok(Ok(())) | Err(_) => Err(CopyError::Broken),

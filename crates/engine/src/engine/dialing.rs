@@ -1,4 +1,4 @@
-//! Connections into the network namespace of a container, as its own processes make them.
+//! Connects to ports from inside a container's network namespace, as its own processes would.
 
 use std::fs::File;
 use std::io;
@@ -11,14 +11,14 @@ use tokio::net::{TcpSocket, TcpStream};
 use super::Engine;
 use crate::container::{ContainerId, ContainerState, DialError};
 
-/// An address of the container that does not answer in this time is passed over.
+/// Connect timeout, after which the container's next address is tried.
 const CONNECT: Duration = Duration::from_secs(5);
 
 impl Engine {
-    /// Connects to a port of a container, published or not: on its loopback, else on one of its addresses.
+    /// Connects to a container's port, published or not: on its loopback first, then on its other addresses.
     ///
     /// # Errors
-    /// When it does not run, or nothing listens there.
+    /// Fails if it is not running or nothing listens on the port.
     pub async fn dial(&self, id: &ContainerId, port: u16) -> Result<TcpStream, DialError> {
         let container = self.inspect(id).ok_or_else(|| DialError::NotRunning { id: id.clone() })?;
         let ContainerState::Running { pid, .. } = container.state else {
@@ -30,7 +30,7 @@ impl Engine {
             let opened = tokio::task::spawn_blocking(move || socket(pid, address)).await;
             let socket = match opened.unwrap_or_else(|error| Err(io::Error::other(error))) {
                 Ok(socket) => socket,
-                // It has ended.
+                // The container has exited.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     return Err(DialError::NotRunning { id: id.clone() });
                 }
@@ -46,14 +46,14 @@ impl Engine {
     }
 }
 
-/// A socket of the network namespace that this process is in: it stays there, whoever uses it.
+/// Creates a socket in the network namespace of `pid`. It stays in that namespace on any thread.
 fn socket(pid: i32, address: IpAddr) -> io::Result<TcpSocket> {
     let namespace = File::open(format!("/proc/{pid}/ns/net"))?;
     let open = move || {
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
         if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
     };
-    // The thread ends there: no other work finds itself in that namespace.
+    // Use a throwaway thread, so that no other work runs in that namespace.
     let thread = std::thread::Builder::new().name("in-container-net".to_owned()).spawn(open)?;
     thread.join().unwrap_or_else(|_| Err(io::Error::other("the thread in the network namespace panicked")))
 }

@@ -1,5 +1,5 @@
-//! Differences between a container and its image, from the overlay's upper directory, while the container may write to it. It
-//! follows no links, and never keeps a whole directory in memory.
+//! Diffs a container against its image by walking the overlay's upper directory, which the container may be writing to.
+//! Follows no symlinks, and never holds a whole directory in memory.
 
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
@@ -18,22 +18,22 @@ use crate::container::ContainerId;
 /// How a path differs from the image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Difference {
-    /// It is other than in the image, or something below it is.
+    /// It, or something under it, differs from the image.
     Changed,
     /// It is not in the image.
     Added,
-    /// It is in the image alone.
+    /// It is only in the image.
     Deleted,
 }
 
-/// Deeper directories than that are refused: each that is open costs a descriptor.
+/// Maximum directory depth. Each level holds a file descriptor.
 const DEEPEST: usize = 256;
-/// How many names are in memory at once, of all directories on the way to where the walk is: about as many megabytes as there are ten
-/// thousands of them. A directory with more than its share is read once for each share.
+/// Maximum number of names in memory across all directories on the current path, at about a megabyte per ten thousand.
+/// A directory that exceeds its share is read in several passes.
 const NAMES: usize = 128 << 10;
-/// The least share of a directory, however much those above it hold.
+/// The minimum share of a directory, however many names its ancestors hold.
 const FEWEST_NAMES: usize = 128;
-/// Where the start of a container makes what is mounted there. It is no change of the container's.
+/// Mountpoints that a container's start creates. They do not count as changes.
 const MOUNTED: [&str; 11] = [
     "/dev",
     "/dev/console",
@@ -47,15 +47,15 @@ const MOUNTED: [&str; 11] = [
     "/sys",
     "/etc",
 ];
-/// What the start also makes, except for a build step.
+/// Marker files that a start also creates, except in a build step.
 const MARKS: [&str; 2] = [".dockerenv", "etc/mtab"];
 
 impl Engine {
-    /// Tells how a container's file system differs from its image, path by path: what is in a directory comes after it, in order
-    /// of the names. Whoever is told may end it.
+    /// Reports each path that differs from the container's image, parents first and sorted by name. The callback can
+    /// stop the walk. Returns `None` if the container does not exist.
     ///
     /// # Errors
-    /// When the disk cannot be read, or whoever is told wants no more. `None` is no such container.
+    /// Fails on an I/O error or if the callback does.
     pub async fn differences(
         &self,
         id: &ContainerId,
@@ -74,12 +74,11 @@ impl Engine {
     }
 }
 
-/// Why not everything was told.
+/// Why the walk stopped early.
 #[derive(Debug)]
 pub(super) enum Ended<E> {
-    /// The disk cannot be read.
     Read(io::Error),
-    /// Whoever is told said so.
+    /// The callback returned an error.
     Told(E),
 }
 
@@ -101,10 +100,10 @@ pub(super) fn differences<E>(
     walk.directory(&root, Path::new(""), Above::default(), 0)
 }
 
-/// Changes that are not told.
+/// Changes that are not reported.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Ignored<'a> {
-    /// What the start of a container makes.
+    /// The mountpoints that a container's start creates.
     pub start: bool,
     /// [`MARKS`].
     pub marks: bool,
@@ -121,19 +120,19 @@ impl Default for Ignored<'_> {
 struct Walk<'a, E> {
     lower: &'a [PathBuf],
     ignored: Ignored<'a>,
-    /// The directories on the way to where the walk is that are told as soon as something in them is.
+    /// Ancestor directories that are only reported once something in them is.
     untold: Vec<(PathBuf, Difference)>,
-    /// How many more names may be in memory.
+    /// The remaining budget of names in memory.
     free: usize,
     tell: &'a mut dyn FnMut(&Path, Difference) -> Result<(), E>,
 }
 
-/// What a directory of the container does with the image's at the same path.
+/// How a container's directory relates to the image's entry at the same path.
 #[derive(Debug, Clone, Copy, Default)]
 struct Above {
-    /// It, or one above it, hides what the image has there.
+    /// It or an ancestor is opaque, hiding the image's contents.
     hides: bool,
-    /// And the image has a directory there.
+    /// It also replaces a directory in the image.
     replaces: bool,
 }
 
@@ -148,18 +147,18 @@ impl<E> Walk<'_, E> {
     fn directory(&mut self, directory: &OwnedFd, path: &Path, is: Above, depth: usize) -> Result<(), Ended<E>> {
         if depth > DEEPEST {
             return Err(Ended::Read(io::Error::other(format!(
-                "the directories in {} are more than {DEEPEST} deep",
+                "the directories in {} are nested more than {DEEPEST} deep",
                 path.display()
             ))));
         }
-        // The descriptor stands for the directory, whatever becomes of its name.
+        // Go through the descriptor, which stays valid if the directory is renamed.
         let own = PathBuf::from(format!("/proc/self/fd/{}", directory.as_raw_fd()));
         let mut all = vec![own.clone()];
         if is.hides && is.replaces {
-            // What the image has there, and the container has not, is gone.
+            // Entries that only the image has there were deleted.
             all.extend(self.lower.iter().map(|layer| layer.join(path)));
         }
-        // Half of what there is, so that what is below has a share, too.
+        // Use half of the remaining budget, leaving the rest for subdirectories.
         let free = self.free;
         let most = (free / 2).max(FEWEST_NAMES);
         let mut last = None;
@@ -194,7 +193,7 @@ impl<E> Walk<'_, E> {
     ) -> Result<(), Ended<E>> {
         let before = self.before(path)?;
         if is_whiteout(metadata) {
-            // One of something that the image does not have is left of what was made and removed.
+            // A whiteout for a path that the image lacks is left over from a file that was created and removed.
             return if before.is_some() { self.tell(path, Difference::Deleted) } else { Ok(()) };
         }
         let is_target = before.is_none() && self.ignored.targets.iter().any(|target| target == path);
@@ -202,14 +201,14 @@ impl<E> Walk<'_, E> {
             || self.ignored.marks && MARKS.iter().any(|mark| Path::new(mark) == path)
             || self.ignored.start
                 && MOUNTED.iter().any(|mounted| Path::new(mounted).strip_prefix("/").is_ok_and(|one| one == path));
-        // Alone, without what may be in it: a directory is copied up for the sake of that.
+        // Compare only the entry itself: a directory may have been copied up just for its contents.
         let (difference, counts) = match &before {
             None => {
                 let is_link = metadata.is_symlink() && path == Path::new("etc/mtab");
                 (Difference::Added, !(is_mounted && (metadata.is_dir() || metadata.len() == 0 || is_link)))
             }
             Some(before) if metadata.is_dir() && before.is_dir() => {
-                // A new mount point changes the time of its directory, but never the owner or mode.
+                // A new mountpoint changes its directory's mtime, but never the owner or mode.
                 let is_same = if is_mounted { access(before) == access(metadata) } else { is_same(before, metadata) };
                 (Difference::Changed, !is_same)
             }
@@ -219,7 +218,7 @@ impl<E> Walk<'_, E> {
             return if counts { self.tell(path, difference) } else { Ok(()) };
         }
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-        // It may have become something else or nothing meanwhile.
+        // It may have been replaced or removed meanwhile.
         let Ok(directory) = openat(parent, name, flags, Mode::empty()) else { return Ok(()) };
         if counts {
             self.tell(path, difference)?;
@@ -227,7 +226,7 @@ impl<E> Walk<'_, E> {
             self.untold.push((path.to_owned(), difference));
         }
         let is = Above {
-            // What is in one that hides the image's hides it, too.
+            // Opacity is inherited by subdirectories.
             hides: above.hides || is_opaque(&directory),
             replaces: before.as_ref().is_some_and(Metadata::is_dir),
         };
@@ -238,10 +237,10 @@ impl<E> Walk<'_, E> {
         Ok(())
     }
 
-    /// What the image has at a path.
+    /// The image's metadata for a path.
     fn before(&self, path: &Path) -> io::Result<Option<Metadata>> {
         'layers: for layer in self.lower {
-            // Layers do not change, so that a look at each part is as good as one at all.
+            // Layers are immutable, so checking each component separately has no race.
             let mut at = layer.clone();
             let parts: Vec<_> = path.iter().collect();
             for (index, part) in parts.iter().enumerate() {
@@ -256,7 +255,7 @@ impl<E> Walk<'_, E> {
                 if !metadata.is_dir() {
                     return Ok(None);
                 }
-                // What layers below have in an opaque directory is not seen, and this layer does not have it either.
+                // An opaque directory hides the lower layers, and this layer lacks the entry too.
                 if is_opaque(&OwnedFd::from(fs::File::open(&at)?))
                     && present(fs::symlink_metadata(at.join(parts[index + 1])))?.is_none()
                 {
@@ -268,7 +267,7 @@ impl<E> Walk<'_, E> {
     }
 }
 
-/// The first `most` names that are in one of the directories, in order and after `last`. A directory that is not there has none.
+/// The first `most` names after `last` in the union of the directories, sorted. Missing directories are skipped.
 fn next_names(directories: &[PathBuf], last: Option<&OsStr>, most: usize) -> io::Result<BTreeSet<OsString>> {
     let mut names = BTreeSet::new();
     for directory in directories {
@@ -312,7 +311,7 @@ fn is_same(before: &Metadata, now: &Metadata) -> bool {
 
 fn is_opaque(directory: &OwnedFd) -> bool {
     let (name, mut value) = (stack_images::opaque_xattr(), [0_u8; 1]);
-    // SAFETY: the name ends with a zero, and the buffer is as long as is said.
+    // SAFETY: the name is NUL-terminated, and the length matches the buffer.
     let length =
         unsafe { libc::fgetxattr(directory.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     length == 1 && value == *b"y"
@@ -323,7 +322,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_in_order_a_few_at_a_time() {
+    fn names_are_listed_in_sorted_batches() {
         let place = tempfile::tempdir().unwrap();
         let (one, two) = (place.path().join("one"), place.path().join("two"));
         for (directory, names) in [(&one, ["b", "a", "d", "f"]), (&two, ["c", "e", "a", "g"])] {
@@ -341,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn every_directory_is_told_before_what_is_in_it_and_only_then() {
+    fn directories_are_reported_before_their_changed_contents_only() {
         let place = tempfile::tempdir().unwrap();
         let (upper, lower) = (place.path().join("upper"), place.path().join("lower"));
         for directory in ["same/deep/er", "same/other", "gone"] {
@@ -355,7 +354,7 @@ mod tests {
             fs::write(upper.join(format!("many/{index:06}")), "").unwrap();
         }
         fs::write(upper.join("same/deep/er/new"), "").unwrap();
-        // Directories of the image that are only there for what is in them.
+        // Image directories that were only copied up for their contents.
         for directory in ["same/deep/er", "same/deep", "same/other", "same", "gone"] {
             for place in [&lower, &upper] {
                 let times = fs::FileTimes::new().set_modified(now.modified().unwrap());

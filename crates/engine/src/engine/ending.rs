@@ -10,7 +10,7 @@ use crate::cgroup;
 use crate::container::{ContainerId, ContainerState, EventKind, KillError, RestartPolicy, Shim, StopError};
 use stack_faults::crash_point;
 
-/// The timeout for the end of a killed container.
+/// How long to wait for a killed container to exit.
 const KILLED: Duration = Duration::from_secs(30);
 /// The default grace period between the stop signal and the kill.
 pub(super) const GRACE: Duration = Duration::from_secs(10);
@@ -19,13 +19,13 @@ impl Engine {
     /// Sends a signal to a container's first process.
     ///
     /// # Errors
-    /// When it does not run, or there is no such signal.
+    /// Fails if it is not running or the signal is invalid.
     pub async fn kill(&self, id: &ContainerId, signal: i32) -> Result<(), KillError> {
         let slot = self.slot(id).ok_or_else(|| KillError::Missing { id: id.clone() })?;
-        // The end that the signal brings waits for the turn, so its event follows that of the signal.
+        // Handling the resulting exit needs this lock, so its event follows the signal's.
         let _turn = slot.turn.lock().await;
         let delivered = match self.send(&slot, signal).await {
-            // There is no process between two runs, but the kill ends the restarts.
+            // There is no process between two runs, but the kill cancels the pending restart.
             Err(KillError::NotRunning { .. }) if may_restart(&slot) => false,
             sent => sent.map(|()| true)?,
         };
@@ -43,7 +43,7 @@ impl Engine {
     }
 
     async fn send_and_tell(&self, slot: &Slot, signal: i32) -> Result<(), KillError> {
-        // As in `kill`, the turn keeps the event of the end behind this one. A stop must not wait for it.
+        // As in `kill`, the lock orders the exit event after this one. A stop must not block on it.
         let _turn = slot.turn.try_lock();
         self.send(slot, signal).await?;
         self.tell(&slot.record().id, EventKind::Killed { signal });
@@ -64,7 +64,7 @@ impl Engine {
         match shim.ask(&Request::Signal { number: signal }).await.map_err(failed)? {
             Some(Response::Done) => {
                 if signal == libc::SIGKILL {
-                    // What is frozen does not end.
+                    // Frozen processes cannot exit.
                     self.thaw(slot);
                 }
                 Ok(())
@@ -74,18 +74,16 @@ impl Engine {
         }
     }
 
-    /// Asks a container to end, and kills it if it has not after `grace` (its own, or 10 s).
+    /// Sends a container its stop signal, and kills it if it has not exited after `grace` (default: its own setting, or
+    /// 10 s).
     ///
     /// # Errors
-    /// When there is none, or it does not end though it was killed.
+    /// Fails if it does not exist or survives the kill.
     pub async fn stop(&self, id: &ContainerId, grace: Option<Duration>) -> Result<(), StopError> {
         self.stop_with(id, None, grace).await
     }
 
-    /// The same, asking by this signal in place of the container's own.
-    ///
-    /// # Errors
-    /// When there is none, or it does not end though it was killed.
+    /// Like `stop`, with this signal instead of the container's own.
     pub async fn stop_with(
         &self,
         id: &ContainerId,
@@ -107,7 +105,7 @@ impl Engine {
         signal: Option<i32>,
         grace: Option<Duration>,
     ) -> Result<(), StopError> {
-        // A start that is under way is let through first.
+        // Let a start in progress finish first.
         let turn = slot.turn.lock().await;
         self.mark_stopped(slot).await;
         drop(turn);
@@ -115,7 +113,7 @@ impl Engine {
         self.end_now(slot, signal, grace).await
     }
 
-    /// Ends a container that runs, without a mark that somebody wanted it so.
+    /// Stops a running container without recording a manual stop.
     pub(super) async fn end_now(
         &self,
         slot: &Slot,
@@ -138,19 +136,19 @@ impl Engine {
             // SIGKILL has no grace period, and always takes the path below.
             Ok(()) if signal != libc::SIGKILL && ended_within(slot, grace).await => return Ok(()),
             Ok(()) => {}
-            Err(error) => tracing::debug!(container = %id, %error, "the stop signal could not be sent"),
+            Err(error) => tracing::debug!(container = %id, %error, "could not send the stop signal"),
         }
         crash_point!("stop.asked");
         if signal != libc::SIGKILL
             && let Err(error) = self.send_and_tell(slot, libc::SIGKILL).await
         {
-            tracing::debug!(container = %id, %error, "could not kill by the shim");
+            tracing::debug!(container = %id, %error, "could not kill the container through its shim");
         }
         crash_point!("stop.killed");
         if ended_within(slot, Duration::from_secs(2)).await {
             return Ok(());
         }
-        // The shim does not do it, so everything in the control groups goes.
+        // Fall back to killing everything in its cgroups.
         let cgroups = record.cgroups.clone();
         let _ = tokio::task::spawn_blocking(move || cgroup::kill_all(&cgroups)).await;
         if ended_within(slot, KILLED).await {
@@ -160,7 +158,7 @@ impl Engine {
     }
 }
 
-/// A restart is planned, or the program has just exited and the restart policy was not applied yet.
+/// Whether a restart is scheduled, or the program just exited and the restart policy has not been applied yet.
 fn may_restart(slot: &Slot) -> bool {
     let has_policy = slot.record().config.restart != RestartPolicy::No;
     (has_policy && matches!(slot.current(), ContainerState::Running { .. })) || locked(&slot.data).pending.is_some()

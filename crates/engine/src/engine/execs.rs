@@ -20,14 +20,14 @@ use crate::container::{
 };
 use stack_faults::crash_point;
 
-/// How long it is known how an exec ended.
+/// How long an exec's exit status is retained.
 const KEPT: Duration = Duration::from_secs(300);
 const HOLD_TIMEOUT: Duration = Duration::from_secs(60);
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a helper may take to answer an engine that has just come.
+/// How long a starting engine waits for a helper to respond.
 const HELPER_ANSWERS: Duration = Duration::from_secs(5);
 
-/// One exec in memory.
+/// The in-memory state of one exec.
 pub(super) struct ExecSlot {
     id: ExecId,
     container: ContainerId,
@@ -55,7 +55,7 @@ impl ExecSlot {
         self.state.send_replace(ExecState::Ended { code });
     }
 
-    /// Nobody asks about it any more. One that was never started goes with its container.
+    /// Whether the exec has expired. One that never started expires with its container.
     fn is_forgotten(&self, has_container: bool) -> bool {
         match *locked(&self.ended_at) {
             Some(at) => at.elapsed() > KEPT,
@@ -65,8 +65,8 @@ impl ExecSlot {
 }
 
 impl Engine {
-    /// Refuses commands in a container that a user has paused: they would stand still with it, and their caller would wait. The pause for
-    /// a backup or a standby copy ends by itself, and is waited for.
+    /// Rejects commands in a container that a user has paused, since they would freeze and block the caller. A pause
+    /// for a backup or a standby copy ends by itself, so this waits for it.
     pub(super) async fn check_awake(&self, slot: &super::Slot) -> Result<(), ExecError> {
         let (id, deadline) = (slot.record().id.clone(), Instant::now() + HOLD_TIMEOUT);
         while self.is_paused(&id) {
@@ -88,10 +88,10 @@ impl Engine {
         exec::directory(&self.inner.launcher.run_directory(&slot.container)).join(slot.id.as_str())
     }
 
-    /// Makes a further process of a running container. Nothing runs yet.
+    /// Creates an exec in a running container without starting it.
     ///
     /// # Errors
-    /// When the container does not run, or the process makes no sense in it.
+    /// Fails if the container is not running or the configuration is invalid for it.
     pub async fn exec_create(&self, container: &ContainerId, config: ExecConfig) -> Result<ExecId, ExecError> {
         let missing = || ExecError::Missing { id: container.clone() };
         let slot = self.slot(container).ok_or_else(missing)?;
@@ -104,9 +104,9 @@ impl Engine {
         let work = {
             let (id, config) = (id.clone(), config.clone());
             move || {
-                // What cannot be run is said now; what it takes is found out again at the start.
+                // Validate now to report errors early. The request is rebuilt at start.
                 let request = exec_request(&launcher, &record, pid, &config)?;
-                // A container that ends in this moment is noticed at the start.
+                // If the container exits right now, the start detects it.
                 if let Ok(root) = std::fs::File::open(format!("/proc/{pid}/root")) {
                     accounts::look_up(&request.process.user, &request.process.groups, root.as_fd())
                         .map_err(|reason| ExecError::User { reason })?;
@@ -114,16 +114,13 @@ impl Engine {
                 let run = launcher.run_directory(&record.id);
                 exec::record(&run, &id, &config).map_err(|source| ExecError::Shim {
                     id: record.id.clone(),
-                    what: "record a command",
+                    what: "save a command",
                     source,
                 })
             }
         };
-        let failed = |error| ExecError::Shim {
-            id: container.clone(),
-            what: "record a command",
-            source: io::Error::other(error),
-        };
+        let failed =
+            |error| ExecError::Shim { id: container.clone(), what: "save a command", source: io::Error::other(error) };
         tokio::task::spawn_blocking(work).await.map_err(failed)??;
         crash_point!("exec.recorded");
         self.forget_execs().await;
@@ -132,7 +129,7 @@ impl Engine {
         Ok(id)
     }
 
-    /// Lets go of those that nobody asks about any more, and of what is on disk of them.
+    /// Removes expired execs from memory and disk.
     async fn forget_execs(&self) {
         let mut forgotten = Vec::new();
         locked(&self.inner.execs).retain(|_, exec| {
@@ -146,21 +143,21 @@ impl Engine {
             for directory in forgotten {
                 match std::fs::remove_dir_all(&directory) {
                     Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                        tracing::debug!(%error, path = %directory.display(), "the directory of a command could not be removed");
+                        tracing::debug!(%error, path = %directory.display(), "could not remove an exec's directory");
                     }
                     _ => {}
                 }
             }
         });
         if let Err(error) = removal.await {
-            tracing::debug!(%error, "the directory of commands could not be removed");
+            tracing::debug!(%error, "could not remove the execs directory");
         }
     }
 
-    /// Starts a process that was made, and attaches to the streams of it that are wanted, before its first word.
+    /// Starts a created exec, attaching the requested streams before it produces output.
     ///
     /// # Errors
-    /// When it was started before, its container has ended, or its program cannot be run.
+    /// Fails if it was already started, its container has exited, or its program cannot be run.
     pub async fn exec_start(
         &self,
         id: &ExecId,
@@ -179,7 +176,7 @@ impl Engine {
         if !begins {
             return Err(ExecError::Started { id: id.clone() });
         }
-        // On a task of its own: a caller that goes away must not leave a start half done.
+        // Use a separate task, so that a cancelled caller does not leave a start half done.
         let (engine, slot) = (self.clone(), Arc::clone(&exec));
         let started = tokio::spawn(async move { engine.exec_start_now(&slot, wanted, size).await }).await;
         let container = exec.container.clone();
@@ -221,7 +218,7 @@ impl Engine {
                 request.terminal_size = size;
                 exec::write_launch(&directory, request).map_err(|source| ExecError::Shim {
                     id: record.id.clone(),
-                    what: "record a command",
+                    what: "save a command",
                     source,
                 })
             }
@@ -259,13 +256,13 @@ impl Engine {
         }
     }
 
-    /// Waits for the end of an exec's process.
+    /// Waits for an exec's process to exit.
     fn supervise_exec(&self, exec: Arc<ExecSlot>, mut shim: Shim, child: Option<Child>) {
         let engine = self.clone();
         tokio::spawn(async move {
             let told = match shim.ask(&Request::Wait).await {
                 Ok(Some(Response::State(State::Exited(record)))) => Some(record),
-                // Its helper is gone without a word: it may have written one down.
+                // The helper exited without responding, but may have written an exit record.
                 _ => exec::ended(&engine.exec_directory(&exec)),
             };
             engine.exec_ended(&exec, told);
@@ -281,7 +278,7 @@ impl Engine {
         self.tell(&exec.container, EventKind::ExecEnded { exec: exec.id.clone(), code });
     }
 
-    /// Takes over the execs of a container that runs.
+    /// Adopts the execs of a running container.
     pub(super) async fn adopt_execs(&self, container: &ContainerId) {
         for (id, config, ended) in exec::recorded(&self.inner.launcher.run_directory(container)) {
             let exec = Arc::new(ExecSlot::new(id.clone(), container.clone(), config, ExecState::Created));
@@ -298,29 +295,29 @@ impl Engine {
                         self.supervise_exec(exec, shim, None);
                     }
                     Err(_elapsed) => {
-                        tracing::warn!(%container, "the helper of a command does not answer: its end will not be known");
+                        tracing::warn!(%container, "an exec's helper is not responding; its exit status will be unknown");
                         exec.end(None);
                     }
-                    // Its start was cut short, and nobody else will start it.
+                    // Its start was interrupted and will not be resumed.
                     _ => {
                         kill_shims_of("exec", &directory);
                         exec.end(exec::ended(&directory).map(|record| record.code));
                     }
                 },
-                // No helper was ever started: it still can be.
+                // No helper was ever spawned, so the exec can still be started.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(_) => exec.end(exec::ended(&directory).map(|record| record.code)),
             }
         }
     }
 
-    /// One exec, until some minutes after its end.
+    /// Looks up an exec. It stays available for a few minutes after it exits.
     #[must_use]
     pub fn exec_inspect(&self, id: &ExecId) -> Option<Exec> {
         locked(&self.inner.execs).get(id).map(|exec| exec.view())
     }
 
-    /// The execs of a container that have not ended.
+    /// A container's execs that have not exited.
     #[must_use]
     pub fn execs_of(&self, container: &ContainerId) -> Vec<Exec> {
         let all = locked(&self.inner.execs);
@@ -328,10 +325,7 @@ impl Engine {
         of_it.filter(|exec| !matches!(exec.state, ExecState::Ended { .. })).collect()
     }
 
-    /// Waits until an exec has ended: its exit code, where that is known.
-    ///
-    /// # Errors
-    /// When there is no such exec.
+    /// Waits for an exec to exit and returns its exit code, if known.
     pub async fn exec_wait(&self, id: &ExecId) -> Result<Option<i32>, ExecError> {
         let exec = self.exec_slot(id)?;
         let mut state = exec.state.subscribe();
@@ -342,17 +336,17 @@ impl Engine {
         }
     }
 
-    /// Tells others that a client has left an exec's streams by its detach keys.
+    /// Emits the event for a client that detached from an exec with its detach keys.
     pub fn tell_exec_detached(&self, id: &ExecId) {
         if let Some(exec) = self.exec_inspect(id) {
             self.tell(&exec.container, EventKind::ExecDetached { exec: exec.id });
         }
     }
 
-    /// Gives an exec's terminal another size.
+    /// Resizes an exec's terminal, if it has one.
     ///
     /// # Errors
-    /// When it does not run. One without a terminal has nothing to change.
+    /// Fails if the exec is not running.
     pub async fn exec_resize(&self, id: &ExecId, size: TerminalSize) -> Result<(), ExecError> {
         match self.ask_exec(id, "resize the terminal of a command", &Request::Resize(size)).await? {
             Some(Response::Done) => Ok(()),
@@ -364,7 +358,7 @@ impl Engine {
     /// Sends a signal to an exec's process.
     ///
     /// # Errors
-    /// When it does not run, or there is no such signal.
+    /// Fails if it is not running or the signal is invalid.
     pub async fn exec_signal(&self, id: &ExecId, number: i32) -> Result<(), ExecError> {
         match self.ask_exec(id, "send a signal to a command", &Request::Signal { number }).await? {
             Some(Response::Done) => Ok(()),
@@ -377,7 +371,7 @@ impl Engine {
         }
     }
 
-    /// Asks the helper of a command that runs.
+    /// Sends a request to a running exec's helper.
     async fn ask_exec(
         &self,
         id: &ExecId,
@@ -386,7 +380,7 @@ impl Engine {
     ) -> Result<Option<Response>, ExecError> {
         let exec = self.exec_slot(id)?;
         let not_running = || ExecError::ExecNotRunning { id: id.clone() };
-        // Clients send the size while the start is under way.
+        // Clients send the size while the start is still in progress.
         let mut state = exec.state.subscribe();
         let settled = state.wait_for(|state| *state != ExecState::Starting).await.map(|state| *state);
         if !matches!(settled, Ok(ExecState::Running { .. })) {
@@ -401,7 +395,7 @@ impl Engine {
     }
 }
 
-/// Takes the helper's exit status when it ends, which is soon.
+/// Reaps a helper that is about to exit.
 fn reap(mut child: Child) {
     tokio::spawn(async move {
         if let Err(error) = child.wait().await {
@@ -415,7 +409,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_end_is_known_for_minutes_and_what_never_ran_as_long_as_its_container() {
+    fn exited_execs_expire_after_minutes_and_unstarted_ones_with_their_container() {
         let exec = ExecSlot::new(ExecId::draw(), "web".parse().unwrap(), ExecConfig::default(), ExecState::Created);
         assert!(!exec.is_forgotten(true));
         assert!(exec.is_forgotten(false));

@@ -1,4 +1,4 @@
-//! Containers that are paused while their files are read. They go on after the last reader, also after a crash.
+//! Pauses containers while their files are read. They resume after the last reader, or after a crash.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -7,12 +7,12 @@ use std::io;
 use super::{Engine, locked};
 use crate::container::{ContainerId, PauseError};
 
-/// The readers of each paused container.
+/// The number of readers of each paused container.
 pub(super) type Holds = tokio::sync::Mutex<HashMap<ContainerId, usize>>;
 
 impl Engine {
-    /// Pauses a container, and notes that it is for a reader: should this process be killed meanwhile, the next one lets it go
-    /// on. False: it has ended, or another request has paused it.
+    /// Pauses a container for a reader, and writes a marker so that the next process resumes it after a crash. Returns
+    /// false if it has exited or another request has paused it.
     pub(super) async fn hold_still(&self, id: &ContainerId) -> Result<bool, PauseError> {
         let mut holds = self.inner.holds.lock().await;
         if let Some(readers) = holds.get_mut(id)
@@ -24,7 +24,7 @@ impl Engine {
         let note = File::create(self.inner.launcher.held_file(id));
         let paused = match note {
             Ok(_) => self.pause(id).await,
-            // With its end its directory has gone.
+            // The container has exited, which removed its directory.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             Err(source) => Err(PauseError::Kernel { id: id.clone(), source }),
         };
@@ -43,7 +43,7 @@ impl Engine {
         }
     }
 
-    /// One reader less. The last one lets the container go on.
+    /// Releases one reader's hold. The last release resumes the container.
     pub(super) async fn let_go(&self, id: &ContainerId) {
         let mut holds = self.inner.holds.lock().await;
         if let Some(readers) = holds.get_mut(id).filter(|readers| **readers > 1) {
@@ -57,7 +57,6 @@ impl Engine {
         self.forget_held(id);
     }
 
-    /// Whether a container stands still.
     pub(super) fn is_paused(&self, id: &ContainerId) -> bool {
         self.slot(id).is_some_and(|slot| locked(&slot.data).paused)
     }
@@ -65,7 +64,7 @@ impl Engine {
     fn forget_held(&self, id: &ContainerId) {
         match std::fs::remove_file(self.inner.launcher.held_file(id)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(container = %id, %error, "that it was held still is still noted");
+                tracing::warn!(container = %id, %error, "could not remove its pause marker");
             }
             _ => {}
         }

@@ -1,4 +1,4 @@
-//! Shutdown of the host: stops all containers in order, before the system kills them.
+//! Host shutdown: stops all containers gracefully before the system kills them.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,9 +11,8 @@ use stack_faults::full_text;
 use crate::container::ContainerState;
 
 impl Engine {
-    /// Asks every container to end, all at once, and kills what has not after its grace, which is at most `longest`. It is
-    /// not as if somebody had stopped them: policies that start containers with the daemon hold at the next boot. From
-    /// here on none starts anything again.
+    /// Stops all containers concurrently, killing each after its grace period, capped at `longest`. This is not a
+    /// manual stop, so restart policies still apply at the next boot. Nothing is restarted from here on.
     pub async fn end_with_host(&self, longest: Duration) {
         self.inner.ending.store(true, Ordering::SeqCst);
         let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).values().cloned().collect();
@@ -21,7 +20,7 @@ impl Engine {
             if let Some(pending) = locked(&slot.data).pending.take() {
                 pending.abort();
             }
-            // A start that is under way is let through first.
+            // Let a start in progress finish first.
             drop(slot.turn.lock().await);
             if !matches!(slot.current(), ContainerState::Running { .. }) {
                 return;
@@ -29,7 +28,7 @@ impl Engine {
             let record = slot.record();
             let grace = record.config.stop_grace.unwrap_or(GRACE).min(longest);
             if let Err(error) = self.end_now(slot, None, Some(grace)).await {
-                tracing::warn!(container = %record.id, error = full_text(&error), "did not end with its host");
+                tracing::warn!(container = %record.id, error = full_text(&error), "did not stop during host shutdown");
             }
         });
         futures::future::join_all(ends).await;

@@ -1,4 +1,4 @@
-//! The files of an image without a container. Builds read them, or change them and keep the changes as a layer.
+//! Access to an image's files without a container. Builds read them, or change them and store the changes as a layer.
 
 use std::fs;
 use std::io;
@@ -22,28 +22,25 @@ use crate::image::layer::LayerError;
 use crate::image::{self, GetError, Image, ImageStore};
 use stack_faults::crash_point;
 
-/// Why the files of an image cannot be used.
+/// An error mounting an image's files.
 #[derive(Debug, thiserror::Error)]
 pub enum ImageFilesError {
-    /// It is not there.
     #[error(transparent)]
     Image(#[from] GetError),
     /// A layer cannot be mounted.
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// The layers cannot be mounted together.
     #[error("cannot mount the files of the image {image}")]
     Mount {
-        /// The digest of its manifest.
+        /// The manifest digest.
         image: Digest,
-        /// The answer.
         source: io::Error,
     },
 }
 
-/// The mounted files of an image. The mount has no place in the file system of the host, so the kernel removes it with this process.
+/// An image's mounted files. The mount is detached, so the kernel removes it when this process exits.
 pub struct ImageFiles {
-    // The order matters: the mount ends before its directories.
+    // Field order matters: the mount must be dropped before its directories.
     root: OwnedFd,
     image: Digest,
     overlay: OverlayDirectories,
@@ -52,30 +49,24 @@ pub struct ImageFiles {
 }
 
 impl ImageFiles {
-    /// Mounts the files of an image for reading. `directory` is empty, and removed at the end. Blocking.
-    ///
-    /// # Errors
-    /// If the image is not there, or the kernel refuses.
+    /// Mounts an image read-only. `directory` must be empty and is removed on drop. Blocks.
     pub fn read(images: &ImageStore, image: &Digest, directory: TempDir) -> Result<Self, ImageFilesError> {
         Self::open(images, image, directory, |place, _, lower| {
-            // An overlay that cannot be written to has at least two directories.
+            // A read-only overlay needs at least two lower directories.
             let spare = (lower.len() < 2).then(|| place.to_owned());
             let lower: Vec<PathBuf> = lower.iter().cloned().chain(spare).collect();
             mount_calls::image(&lower, None, place, None)
         })
     }
 
-    /// Mounts the files of an image for changes, which go to `directory`. It is empty, and removed at the end. Blocking.
-    ///
-    /// # Errors
-    /// If the image is not there, or the kernel refuses.
+    /// Mounts an image writable, with changes going to `directory`, which must be empty and is removed on drop. Blocks.
     pub fn change(images: &ImageStore, image: &Digest, directory: TempDir) -> Result<Self, ImageFilesError> {
         Self::open(images, image, directory, |place, template, lower| {
             let [upper, work, mountpoint] = ["upper", "work", "root"].map(|name| place.join(name));
             for directory in [&upper, &work, &mountpoint] {
                 fs::create_dir(directory)?;
             }
-            // The root has the owner and mode of the upper directory, as in containers.
+            // As in containers, the root gets the upper directory's owner and mode.
             if let Some(template) = template {
                 let found = fs::metadata(template)?;
                 chown(&upper, Some(found.uid()), Some(found.gid()))?;
@@ -112,23 +103,19 @@ impl ImageFiles {
         Ok(Self { root, image: image.clone(), overlay, _directory: directory, _lease: lease })
     }
 
-    /// The files.
     #[must_use]
     pub fn files(&self) -> Files<'_> {
         Files::new(self.root.as_fd())
     }
 
-    /// Makes the image of a build step from the changes, and keeps it. `step`: its pin and its description. Blocking.
-    ///
-    /// # Errors
-    /// If the changes cannot be read or stored.
+    /// Stores the changes as the image of a build step. `step` is its pin and its description. Blocks.
     pub fn make_step(&self, images: &ImageStore, step: (&str, &str)) -> Result<Image, image::CommitError> {
         let ignored = Ignored { start: false, marks: false, targets: &[] };
         Changes { image: &self.image, overlay: &self.overlay, ignored }.make_step(images, step)
     }
 }
 
-/// Mounts something where no other process sees it: older kernels need a place for a moment.
+/// Runs `work` in a private mount namespace, since older kernels need a temporary mountpoint.
 fn apart(work: impl FnOnce() -> io::Result<OwnedFd> + Send) -> io::Result<OwnedFd> {
     let work = || {
         unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS)?;
@@ -136,5 +123,5 @@ fn apart(work: impl FnOnce() -> io::Result<OwnedFd> + Send) -> io::Result<OwnedF
         work()
     };
     let done = std::thread::scope(|scope| scope.spawn(work).join());
-    done.unwrap_or_else(|_| Err(io::Error::other("the thread of the mount ended")))
+    done.unwrap_or_else(|_| Err(io::Error::other("the mount thread panicked")))
 }

@@ -1,10 +1,9 @@
-//! Pure. Index of containers by id, name and id prefix, with constant cost.
+//! Pure. An index of containers by id, name and id prefix, with constant cost.
 
 use std::collections::{BTreeMap, HashMap};
 
 use crate::container::ContainerId;
 
-/// By id and by name.
 #[derive(Debug)]
 pub struct Index<T> {
     by_id: BTreeMap<ContainerId, (String, T)>,
@@ -18,22 +17,21 @@ impl<T> Default for Index<T> {
 }
 
 impl<T> Index<T> {
-    /// Adds one, or replaces it.
+    /// Adds or replaces a container.
     pub fn insert(&mut self, id: ContainerId, name: String, value: T) {
         self.remove(&id);
-        // One without a name is called by its id, which another one may have for a name: that one keeps it.
+        // An unnamed container is known by its id. If another container has that as its name, it keeps it.
         self.by_name.entry(name.clone()).or_insert_with(|| id.clone());
         self.by_id.insert(id, (name, value));
     }
 
-    /// Takes one away.
     pub fn remove(&mut self, id: &ContainerId) {
         if let Some((name, _)) = self.by_id.remove(id) {
             self.forget_name(id, &name);
         }
     }
 
-    /// Gives one another name, which nobody else has.
+    /// Renames a container. The name must be free.
     pub fn rename(&mut self, id: &ContainerId, name: &str) {
         let Some((own, _)) = self.by_id.get_mut(id) else { return };
         let before = std::mem::replace(own, name.to_owned());
@@ -47,22 +45,21 @@ impl<T> Index<T> {
         }
     }
 
-    /// The one with this id.
     pub fn get(&self, id: &ContainerId) -> Option<&T> {
         self.by_id.get(id).map(|(_, value)| value)
     }
 
-    /// Who has a name.
+    /// The id of the container with this name.
     pub fn named(&self, name: &str) -> Option<&ContainerId> {
         self.by_name.get(name)
     }
 
-    /// All of them, in the order of their ids.
+    /// All values, sorted by id.
     pub fn values(&self) -> impl Iterator<Item = &T> {
         self.by_id.values().map(|(_, value)| value)
     }
 
-    /// The one that a text means: by its id, else by its name, else by how its id begins. Two of them where that are several.
+    /// Resolves a string by id, then name, then id prefix. Returns two values if the prefix is ambiguous.
     pub fn meant_by(&self, text: &str) -> Vec<&T> {
         let id = text.parse::<ContainerId>().ok();
         let whole = id.as_ref().and_then(|id| self.get(id));
@@ -89,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn one_is_found_by_id_name_and_beginning() {
+    fn lookup_by_id_name_and_prefix() {
         let all = index(&[("aa11", "bb"), ("bb22", "web"), ("bb33", "x"), ("cc", "cc")]);
         for (text, meant) in [
             ("bb22", &["bb22"][..]),
@@ -117,7 +114,7 @@ mod tests {
         assert_eq!(all.meant_by("one"), ["bb"]);
         all.remove(&aa);
         assert_eq!((all.named("three"), all.get(&aa)), (None, None));
-        // One without a name is called by its id, whatever others are called.
+        // An unnamed container is found by its id, regardless of other names.
         all.insert("one".parse().unwrap(), "one".to_owned(), "one".to_owned());
         assert_eq!((all.meant_by("one"), all.named("one")), (vec![&"one".to_owned()], Some(&bb)));
         all.remove(&"one".parse().unwrap());

@@ -14,8 +14,8 @@ impl Engine {
         &self.inner.launcher.confining.selinux
     }
 
-    /// The labels of a container beside those that there are. Whoever holds `containers` sees to it that nobody else gets the
-    /// same meanwhile.
+    /// Computes a container's labels, avoiding those in use. The caller's lock on `containers` prevents concurrent
+    /// duplicates.
     pub(super) fn labels_among(
         &self,
         containers: &Index<Arc<Slot>>,
@@ -34,8 +34,7 @@ impl Engine {
         self.selinux().labels(&record.config, &peers, others, rand::random())
     }
 
-    /// Labels a container that is about to be started, if it has no labels yet, or has those of another container, which may
-    /// be another one by now.
+    /// Labels a starting container if it has no labels yet, or if it shares a peer's, which may have changed.
     pub(super) fn label_again(&self, slot: &Slot, record: &mut Record) -> Result<(), StartError> {
         if !self.selinux().is_labelling() || (record.selinux.is_some() && peers(&record.config).next().is_none()) {
             return Ok(());
@@ -49,7 +48,7 @@ impl Engine {
     }
 }
 
-/// The containers whose processes or IPC objects a container shares.
+/// The containers whose PID or IPC namespace a container shares.
 fn peers(config: &ContainerConfig) -> impl Iterator<Item = &ContainerId> {
     [&config.pid_mode, &config.ipc_mode].into_iter().filter_map(|mode| match mode {
         NamespaceMode::Container(other) => Some(other),

@@ -1,4 +1,4 @@
-//! Connects containers to networks and disconnects them, running or not.
+//! Connects running or stopped containers to networks and disconnects them.
 
 use std::fs::File;
 use std::io;
@@ -13,25 +13,18 @@ use crate::dns::ServeError;
 use crate::network::{AttachError, Failures, GrantError, NetworkEndpoint, OverlayAccess, USUAL_NETWORK};
 use stack_faults::crash_point;
 
-/// Why a container cannot join a network or leave it.
+/// An error connecting or disconnecting a container.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// There is no such container.
     #[error("No such container: {id}")]
-    Missing {
-        /// Id of the container.
-        id: ContainerId,
-    },
+    Missing { id: ContainerId },
     /// It is being removed.
     #[error("container {id} is marked for removal and cannot be connected or disconnected to the network")]
-    Removing {
-        /// Id of the container.
-        id: ContainerId,
-    },
+    Removing { id: ContainerId },
     /// It uses the host's network.
     #[error("container cannot be disconnected from host network or connected to host network")]
     Host,
-    /// It has no network, and shall have none.
+    /// Its network mode is `none`.
     #[error("container cannot be connected to multiple networks with one of the networks in private (none) mode")]
     Private,
     /// It is in another container's network.
@@ -39,56 +32,37 @@ pub enum ConnectError {
         "container sharing network namespace with another container or host cannot be connected to any other network"
     )]
     Shared,
-    /// It is on that network.
     #[error("endpoint with name {name} already exists in network {network}")]
     Connected {
         /// The container's name.
         name: String,
-        /// The network.
         network: String,
     },
-    /// It is not on that network.
     #[error("container {id} is not connected to network {network}")]
-    NotConnected {
-        /// The container.
-        id: ContainerId,
-        /// The network.
-        network: String,
-    },
-    /// A network between hosts.
+    NotConnected { id: ContainerId, network: String },
+    /// An overlay network error.
     #[error(transparent)]
     Between(#[from] GrantError),
-    /// The network refused.
     #[error(transparent)]
     Network(#[from] AttachError),
-    /// Something of it is left.
+    /// The disconnect was incomplete.
     #[error(transparent)]
     Left(#[from] Failures),
-    /// Its record could not be written.
-    #[error("container {id} could not be connected or disconnected")]
-    Record {
-        /// Id of the container.
-        id: ContainerId,
-        /// The cause.
-        source: RecordError,
-    },
-    /// Its name server.
+    #[error("could not connect or disconnect container {id}")]
+    Record { id: ContainerId, source: RecordError },
     #[error(transparent)]
     Names(#[from] ServeError),
-    /// Something of this host.
     #[error("container {id}: could not {what}")]
     System {
-        /// Id of the container.
         id: ContainerId,
-        /// What was being done.
+        /// The failed operation.
         what: &'static str,
-        /// The cause.
         source: io::Error,
     },
 }
 
 impl Engine {
-    /// The host name that comes with a network: that of this host, or of the container that the network is of.
+    /// The hostname that comes with a shared network: this host's, or that of the container that owns the network.
     pub(super) fn hostname_of_network(&self, config: &ContainerConfig) -> Option<String> {
         match &config.network_mode {
             NetworkMode::Host => nix::unistd::gethostname().ok()?.into_string().ok(),
@@ -100,13 +74,13 @@ impl Engine {
         }
     }
 
-    /// Puts a container onto a network, from now on and, where it runs, at once.
+    /// Connects a container to a network persistently, and immediately if it is running.
     ///
     /// # Errors
-    /// Why it cannot be; the container is then on the networks that it was on.
+    /// On failure, its networks are unchanged.
     pub async fn connect(&self, id: &ContainerId, endpoint: NetworkEndpoint) -> Result<(), ConnectError> {
         let (engine, task_id) = (self.clone(), id.clone());
-        // On a task of its own: a caller that goes away must not leave it half done.
+        // Use a separate task, so that a cancelled caller does not leave it half done.
         tokio::spawn(async move { engine.connect_now(&task_id, endpoint).await })
             .await
             .unwrap_or_else(|error| Err(interrupted(id, error)))
@@ -124,7 +98,7 @@ impl Engine {
         let mut record = (*before).clone();
         record.config.networks.push(endpoint.clone());
         let failed = |source| ConnectError::Record { id: id.clone(), source };
-        // A crash from here on leaves a container that has the network when it starts the next time.
+        // After a crash from here on, the container gets the network at its next start.
         self.save(&record).await.map_err(failed)?;
         crash_point!("connect.recorded");
         if let Some(netns) = self.namespace(id, &slot.current())? {
@@ -132,10 +106,10 @@ impl Engine {
             if let Err(error) = joined {
                 if endpoint.between_hosts {
                     if let Err(left) = self.inner.launcher.leave_between(id, &endpoint.name).await {
-                        tracing::warn!(container = %id, %left, "an attempt to connect it left something behind");
+                        tracing::warn!(container = %id, %left, "could not clean up after a failed connect");
                     }
                 } else if let Err(left) = self.networks().disconnect(id.as_str(), Some(&netns), &endpoint.name).await {
-                    tracing::warn!(container = %id, %left, "an attempt to connect it left something behind");
+                    tracing::warn!(container = %id, %left, "could not clean up after a failed connect");
                 }
                 self.save(&before).await.map_err(failed)?;
                 return Err(error);
@@ -186,10 +160,10 @@ impl Engine {
         })
     }
 
-    /// Takes a container off a network, from now on and, where it runs, at once.
+    /// Disconnects a container from a network persistently, and immediately if it is running.
     ///
     /// # Errors
-    /// Why it cannot be, or everything of it that is left.
+    /// Fails if that is not allowed, or with all teardown steps that failed.
     pub async fn disconnect(&self, id: &ContainerId, network: &str) -> Result<(), ConnectError> {
         let (engine, task_id, network) = (self.clone(), id.clone(), network.to_owned());
         tokio::spawn(async move { engine.disconnect_now(&task_id, &network).await })
@@ -227,7 +201,7 @@ impl Engine {
             gone.map(|endpoint| endpoint.addresses().collect())
         };
         crash_point!("disconnect.left");
-        // One that is on no network with names any more keeps its server, which then knows none.
+        // A container that left its last network with DNS keeps its server, which then has no local names.
         launcher.networking.names.update(id.as_str(), name_client(&record.config).unwrap_or_default());
         let Some(gone) = gone else { return Ok(()) };
         self.tell_network(network, between, id, false);
@@ -238,7 +212,8 @@ impl Engine {
         })
     }
 
-    /// Completes what a crash left half-way: a container that runs is on the networks of its record, and on no others.
+    /// Completes changes that a crash interrupted, so that a running container is on exactly the networks in its
+    /// record.
     pub(super) async fn settle(&self, record: &crate::container::Record, pid: i32) -> Vec<String> {
         let config = &record.config;
         if config.network_mode != NetworkMode::Networks || !config.overlays.is_empty() {
@@ -247,12 +222,12 @@ impl Engine {
         let Ok(netns) = File::open(format!("/proc/{pid}/ns/net")) else { return Vec::new() };
         let (id, networks) = (record.id.as_str(), self.networks());
         let mut failures = Vec::new();
-        // Records of older engines have no names, and a crash may have come in the middle of a renaming.
+        // Records from older engines have no names, and a crash may have interrupted a rename.
         let renamed = networks.rename(id, config.name.as_deref().unwrap_or(id));
         failures.extend(renamed.err().map(|error| stack_faults::full_text(&error)));
         let between_alone = config.networks.iter().all(|endpoint| endpoint.between_hosts);
         let wanted = |name: &str| {
-            // By it the ports of a container are published that is on networks between hosts alone.
+            // The default network publishes the ports of a container that is only on overlay networks.
             config.networks.iter().any(|endpoint| endpoint.name == name) || (between_alone && name == USUAL_NETWORK)
         };
         let mut gone = match networks.without_links(id, &netns) {
@@ -268,8 +243,8 @@ impl Engine {
             failures.extend(networks.disconnect(id, Some(&netns), &name).await.err().map(|error| error.to_string()));
         }
         let attached = networks.attachment(id).unwrap_or_default().endpoints;
-        // Whoever gives addresses between hosts is not known yet when a daemon starts: what a crash left undone of those is done
-        // when the container starts the next time.
+        // The overlay address allocator is not available yet at daemon start. Interrupted overlay changes take effect
+        // at the container's next start.
         for endpoint in config.networks.iter().filter(|endpoint| !endpoint.between_hosts) {
             if attached.iter().all(|found| found.network != endpoint.name)
                 && let Err(error) = self.join(record, &netns, endpoint).await
@@ -282,19 +257,18 @@ impl Engine {
         failures
     }
 
-    /// From now on this host is a member of a cluster, and its containers can be on networks between hosts.
+    /// Enables overlay networks for containers, once this host has joined a cluster.
     pub fn set_between_hosts(&self, between: Arc<dyn OverlayAccess>) {
         *locked(&self.inner.launcher.networking.access) = Some(between);
     }
 
-    /// This host has left its cluster: it has no overlay networks and no peers for images.
+    /// Called when this host leaves its cluster: drops its overlay networks and image peers.
     pub fn leave_cluster(&self) {
         *locked(&self.inner.launcher.networking.access) = None;
         self.images().stop_sharing();
     }
 
-    /// The containers that run and are on networks between hosts, though they belong to no stack: each with its names and
-    /// these networks.
+    /// The running standalone containers on overlay networks, each with its names and those networks.
     #[must_use]
     pub fn guests(&self) -> Vec<(String, Vec<String>, Vec<NetworkEndpoint>)> {
         let slots: Vec<Arc<super::Slot>> = locked(&self.inner.containers).values().cloned().collect();
@@ -314,7 +288,7 @@ impl Engine {
         guests
     }
 
-    /// The cluster hears what a container is called now.
+    /// Reports a container's new names to the cluster.
     pub(super) fn tell_guest_names(&self, id: &ContainerId, record: &crate::container::Record) {
         let attached = self.networks().attachment(id.as_str()).unwrap_or_default().between;
         let is_on = |endpoint: &&NetworkEndpoint| attached.iter().any(|found| found.network == endpoint.name);
@@ -326,12 +300,12 @@ impl Engine {
         }
     }
 
-    /// The network namespace of a container that runs.
+    /// A running container's network namespace.
     fn namespace(&self, id: &ContainerId, state: &ContainerState) -> Result<Option<File>, ConnectError> {
         let ContainerState::Running { pid, .. } = state else { return Ok(None) };
         match File::open(format!("/proc/{pid}/ns/net")) {
             Ok(netns) => Ok(Some(netns)),
-            // It has ended, and whoever supervises it is about to find that out.
+            // It has exited, and its supervisor is about to notice.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(ConnectError::System { id: id.clone(), what: "open its network namespace", source }),
         }

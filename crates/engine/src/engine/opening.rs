@@ -23,10 +23,7 @@ use crate::snapshot::Snapshots;
 use crate::volume::Volumes;
 
 impl Engine {
-    /// Opens everything below `config.containers.root` and takes over what runs. Only one process may have it open.
-    ///
-    /// # Errors
-    /// When images, networks or containers cannot be opened.
+    /// Opens the state under `config.containers.root` and adopts running containers. Only one process may have it open.
     pub async fn open(config: EngineConfig) -> Result<Self, OpenError> {
         let root = &config.containers.root;
         make_directory(root, 0o711)?;
@@ -38,10 +35,10 @@ impl Engine {
         Self::open_with(config.containers, images, roots, Arc::new(networks)).await
     }
 
-    /// Opens the containers below `config.root` with these images and networks, and takes over what runs.
+    /// Opens the containers under `config.root` with these images and networks, and adopts running ones.
     ///
     /// # Errors
-    /// When a directory, the shim's program or the control groups cannot be had.
+    /// Fails if a directory, the shim binary or the cgroups are unavailable.
     pub async fn open_with(
         config: ContainersConfig,
         images: ImageStore,
@@ -71,7 +68,7 @@ impl Engine {
         if loaded.records.iter().any(|record| record.config.storage_size.is_some())
             && let Err(error) = roots.check_size_limit()
         {
-            loaded.warnings.push(format!("the sizes of containers are not in force: {error}"));
+            loaded.warnings.push(format!("container size limits are not enforced: {error}"));
         }
         let filters = config.root.join("seccomp");
         crate::seccomp::sweep(&filters).map_err(|source| OpenError::Directory { path: filters.clone(), source })?;
@@ -87,12 +84,13 @@ impl Engine {
         }
         if let Err(error) = label_layers(&selinux, images.layer_places()).await {
             let reason = stack_faults::full_text(&error);
-            loaded.warnings.push(format!("programs of images may not run where SELinux enforces its policy: {reason}"));
+            loaded.warnings.push(format!("programs in images may fail to run while SELinux is enforcing: {reason}"));
         }
         let users_refusal = crate::container::try_user_namespace(&program, &config.root, config.users.ids).await.err();
         if let Some(reason) = users_refusal.as_ref().filter(|_| config.users.by_default) {
             loaded.warnings.push(format!(
-                "containers cannot have user namespaces on this host, so that none is started without `--userns=host`: {reason}"
+                "this host does not support user namespaces for containers, so they only start with \
+                 `--userns=host`: {reason}"
             ));
         }
         let users = config.users;
@@ -128,11 +126,11 @@ impl Engine {
     }
 }
 
-/// Labels the layers of images for SELinux, once: what is unpacked from then on has the label of where it is.
+/// Labels the image layers for SELinux, once. Layers unpacked later inherit their directory's label.
 async fn label_layers(selinux: &Selinux, places: [PathBuf; 2]) -> Result<(), RelabelError> {
     let Some(label) = selinux.layers_label() else { return Ok(()) };
     let work = move || places.iter().try_for_each(|place| relabel(place, &label, false));
-    // It ends in no other way.
+    // The task only fails by panicking.
     tokio::task::spawn_blocking(work).await.unwrap_or(Ok(()))
 }
 

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::Engine;
 use crate::container::ContainerId;
 
-/// The files of a container that are there.
+/// The host paths of a container's files, where they exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ContainerPaths {
     /// Its `/etc/hosts`.
@@ -14,19 +14,19 @@ pub struct ContainerPaths {
     pub hostname: Option<PathBuf>,
     /// Its `/etc/resolv.conf`.
     pub resolver: Option<PathBuf>,
-    /// The newest file of its log.
+    /// Its newest log file.
     pub log: Option<PathBuf>,
 }
 
 impl Engine {
-    /// The volumes of a container, with those of its image.
+    /// A container's volumes, including those of its image.
     #[must_use]
     pub fn volumes_of(&self, id: &ContainerId) -> Vec<crate::container::ContainerVolume> {
         let record = super::locked(&self.inner.containers).get(id).map(|slot| slot.record());
         record.map(|record| crate::container::volumes(id, &record.config, &record.image)).unwrap_or_default()
     }
 
-    /// Looks for them on the disk.
+    /// Looks up a container's files on disk.
     #[must_use]
     pub fn paths_of(&self, id: &ContainerId) -> ContainerPaths {
         let directory = self.inner.launcher.records.directory(id);

@@ -1,4 +1,4 @@
-//! Sends logs to remote drivers, and reports their status.
+//! Forwards logs to remote drivers, and reports their status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ fn subject(record: &Record) -> Subject {
         name: record.config.name.clone().unwrap_or_else(|| record.id.to_string()),
         image_id: record.image_digest.clone(),
         image_name: record.config.logging.image_name.as_ref().unwrap_or(&record.config.image).clone(),
-        // What is wrong with either is told by the start.
+        // The start reports errors in either.
         command: arguments(&record.config, &record.image).unwrap_or_default(),
         environment: environment(&record.id, &record.config, &record.image).unwrap_or_default(),
         created_at: record.created_at,
@@ -35,7 +35,7 @@ fn plan(record: &Record) -> Option<Plan> {
 }
 
 impl Engine {
-    /// Begins to send a container's log, where that is wanted and not under way.
+    /// Starts forwarding a container's log, if configured and not already running.
     pub(super) fn ship(&self, slot: &Slot) {
         let record = slot.record();
         let Some(plan) = plan(&record) else { return };
@@ -61,11 +61,11 @@ impl Engine {
         tokio::spawn(delivery.run());
     }
 
-    /// Asks whether whoever takes a container's log is there, if its driver wants to know that before a start. A start does not
-    /// ask: a container that is started by its policy or by the cluster does not depend on where its log goes.
+    /// Checks that a container's log server is reachable, if its driver requires that before a start. The start itself
+    /// does not check, so restarts by policy or by the cluster do not depend on the log server.
     ///
     /// # Errors
-    /// When nobody is there, or there is no such container.
+    /// Fails if the server is unreachable or the container does not exist.
     pub async fn reach_log_endpoint(&self, id: &ContainerId) -> Result<(), StartError> {
         let slot = self.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
         match plan(&slot.record()).and_then(|plan| plan.remote) {
@@ -76,7 +76,7 @@ impl Engine {
         }
     }
 
-    /// What is told with each line of a container's log: the labels and variables that its options name, and its tag.
+    /// The attributes of each log line of a container: the labels and variables that its options select, and its tag.
     #[must_use]
     pub fn log_details(&self, id: &ContainerId) -> BTreeMap<String, String> {
         let Some(slot) = self.slot(id) else { return BTreeMap::new() };
@@ -88,7 +88,7 @@ impl Engine {
         details
     }
 
-    /// What is wrong with logs that are sent.
+    /// Log forwarding problems of all containers.
     pub(super) fn log_troubles(&self) -> Vec<String> {
         let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).values().cloned().collect();
         let all = slots.iter().flat_map(|slot| {
@@ -101,7 +101,7 @@ impl Engine {
 }
 
 impl Slot {
-    /// What is wrong with how its log is sent.
+    /// This container's log forwarding problems.
     pub(super) fn log_troubles(&self) -> Vec<String> {
         self.delivery.get().map(delivery::Status::troubles).unwrap_or_default()
     }

@@ -1,4 +1,5 @@
-//! Mounts sockets again in running containers. A mount keeps the file that it was made of, and each start of a daemon makes a new one.
+//! Remounts sockets in running containers. A bind mount pins the original inode, and each daemon start creates a new
+//! socket.
 
 use std::fs::File;
 use std::io;
@@ -17,7 +18,7 @@ use super::Engine;
 use crate::container::{ContainerMount, ContainerMountSource, ContainerState};
 
 impl Engine {
-    /// Gives running containers that mount one of these paths the socket that is there now. Blocks.
+    /// Remounts the current socket in running containers that mount one of these paths. Blocks.
     pub fn renew_socket_mounts(&self, sockets: &[PathBuf]) {
         for container in self.list() {
             let ContainerState::Running { pid, .. } = container.state else { continue };
@@ -26,7 +27,7 @@ impl Engine {
                 if !sockets.contains(path) {
                     continue;
                 }
-                // The thread ends in the container's namespace: no other work finds itself there.
+                // Use a throwaway thread, so that no other work runs in the container's namespace.
                 let renewed = std::thread::scope(|scope| scope.spawn(|| renew(pid, path, mount, *mapped)).join());
                 if let Err(error) = renewed.unwrap_or_else(|_| Err(io::Error::other("its thread panicked"))) {
                     let (container, socket) = (&container.name, path.display());
@@ -52,10 +53,11 @@ fn renew(pid: i32, socket: &Path, mount: &ContainerMount, mapped: bool) -> io::R
     }
     mount_setattr(tree.as_fd(), if mount.read_only { libc::MOUNT_ATTR_RDONLY } else { 0 }, libc::MS_PRIVATE, false)?;
     let (namespace, descriptors) = (File::open(format!("/proc/{pid}/ns/mnt"))?, File::open("/proc/self/fd")?);
-    // Only a thread that shares its directories with no other can change its mounts.
+    // A thread can only switch mount namespaces if it does not share its file system attributes.
     unshare(CloneFlags::CLONE_FS)?;
     setns(&namespace, CloneFlags::CLONE_NEWNS)?;
-    // Nothing can be mounted on a removed file. The descriptor names it, so the container cannot redirect the path.
+    // Nothing can be mounted on a deleted file. Address it by descriptor, so that the container cannot redirect the
+    // path.
     fchdir(&descriptors)?;
     umount2(former.as_raw_fd().to_string().as_str(), MntFlags::MNT_DETACH)?;
     move_mount(tree.as_fd(), target()?.as_fd())

@@ -11,19 +11,16 @@ use crate::container::{
 };
 
 impl Engine {
-    /// Attaches to a container's streams from now on. One that does not run is attached to when it starts, before its
-    /// first word. The container never waits long for a reader, and does not notice when it goes.
+    /// Attaches to a container's streams. If it is not running, the client is attached at its start, before any output.
+    /// A slow or disconnecting reader never blocks the container for long.
     ///
     /// # Errors
-    /// When there is no such container, or its shim cannot be reached.
+    /// Fails if the container does not exist or its shim is unreachable.
     pub async fn attach(&self, id: &ContainerId, wanted: Attach) -> Result<Attachment, AttachError> {
         self.attach_by(id, Request::Attach(wanted)).await
     }
 
-    /// The same for the one client that a container is there for: the container waits for it, however slowly it reads.
-    ///
-    /// # Errors
-    /// As [`Self::attach`].
+    /// Like [`Self::attach`], for a container's dedicated client: the container waits for it, however slowly it reads.
     pub async fn attach_patiently(&self, id: &ContainerId, wanted: Attach) -> Result<Attachment, AttachError> {
         self.attach_by(id, Request::AttachPatiently(wanted)).await
     }
@@ -33,13 +30,13 @@ impl Engine {
         let running = matches!(slot.current(), ContainerState::Running { .. });
         let attachment = if running {
             match attach(&self.inner.launcher.run_directory(id), request).await {
-                // It has just ended.
+                // It has just exited.
                 Err(error) if is_absent(&error) => return Err(AttachError::NotRunning { id: id.clone() }),
                 result => result.map_err(|source| AttachError::Shim { id: id.clone(), source })?,
             }
         } else {
             let attachment = slot.waiting.add(request);
-            // It may have come to run since it was looked at, when those who waited were connected already.
+            // It may have started since the check, after the waiting clients were connected.
             if matches!(slot.current(), ContainerState::Running { .. }) {
                 slot.waiting.connect(self.inner.launcher.run_directory(id)).await;
             }
@@ -49,15 +46,15 @@ impl Engine {
         Ok(attachment)
     }
 
-    /// Tells others that a client has left a container's streams by its detach keys.
+    /// Emits the event for a client that detached from a container with its detach keys.
     pub fn tell_detached(&self, id: &ContainerId) {
         self.tell(id, EventKind::Detached);
     }
 
-    /// Gives a container's terminal another size.
+    /// Resizes a container's terminal, if it has one.
     ///
     /// # Errors
-    /// When it does not run. One without a terminal has nothing to change.
+    /// Fails if the container is not running.
     pub async fn resize(&self, id: &ContainerId, size: TerminalSize) -> Result<(), AttachError> {
         let slot = self.slot(id).ok_or_else(|| AttachError::Missing { id: id.clone() })?;
         let not_running = || AttachError::NotRunning { id: id.clone() };
@@ -79,10 +76,10 @@ impl Engine {
         }
     }
 
-    /// What a start of a container would do, as an OCI runtime specification for other tools. Its volumes are made.
+    /// The OCI runtime specification equivalent to starting the container, for other tools. Creates its volumes.
     ///
     /// # Errors
-    /// When there is no such container, it could not be started, or such a document cannot say what it is.
+    /// Fails if the container does not exist, could not be started, or cannot be expressed in the specification.
     pub async fn runtime_spec(&self, id: &ContainerId) -> Result<oci_spec::runtime::Spec, DescribeError> {
         let slot = self.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
         let record = slot.record();
@@ -111,7 +108,7 @@ impl Engine {
             let found = pid.and_then(|pid| Some(Peer { pid, started: started(pid).ok()? }));
             found.ok_or_else(|| StartError::Peer { id: record.id.clone(), other: other.clone(), kind })
         };
-        // Its addresses are only known, and its own, while it runs.
+        // A linked container only has addresses while it is running.
         for (other, _) in &config.links {
             peer(other, "network")?;
         }

@@ -1,4 +1,4 @@
-//! Supervises a running container: follows its shim, probes its health, records its end and cleans up.
+//! Supervises a running container: watches its shim, probes its health, records its exit and cleans up.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,7 +15,7 @@ use crate::container::{
 use stack_faults::crash_point;
 
 impl Engine {
-    /// Waits for the end of a running container, then records it and clears up.
+    /// Waits for a running container to exit, then records that and cleans up.
     pub(super) fn supervise(
         &self,
         slot: Arc<Slot>,
@@ -27,7 +27,7 @@ impl Engine {
         let engine = self.clone();
         let record = slot.record();
         let running_for = Duration::from_millis(now().saturating_sub(started / 1_000_000));
-        // What the engine before this one found of the same start goes on to hold until the next probe.
+        // The previous engine's health status for the same start stays valid until the next probe.
         let verdict = VerdictFile {
             path: self.inner.launcher.run_directory(&record.id).join("health.json"),
             start: record.starts,
@@ -39,13 +39,13 @@ impl Engine {
                 let Some(slot) = slot.upgrade() else { return };
                 let subject = subject_of(&slot.record());
                 let mut data = locked(&slot.data);
-                // One that has ended has no health, whatever a probe says that its end has cut short.
+                // Ignore a probe that the container's exit interrupted.
                 if data.prober.is_none() {
                     return;
                 }
                 let before = data.health.replace(state.clone());
                 if before.is_none_or(|before| before.health != state.health) {
-                    // The end takes the same lock, so it is told afterwards.
+                    // The exit takes the same lock, so its event comes after this one.
                     engine.tell_of(&id, EventKind::Health(state.health), subject);
                 }
                 drop(data);
@@ -59,9 +59,9 @@ impl Engine {
             data.prober = prober;
         }
         tokio::spawn(async move {
-            // Whatever the answer, or none: the record says how it ended.
+            // The response does not matter: the exit record has the status.
             if let Err(error) = shim.ask(&Request::Wait).await {
-                tracing::debug!(%error, "the conversation with a shim broke");
+                tracing::debug!(%error, "the connection to a shim broke");
             }
             let reaper = tokio::spawn(async move {
                 if let Some(mut child) = child
@@ -71,7 +71,7 @@ impl Engine {
                 }
             });
             engine.finish(&slot).await;
-            // It has told or died; its own end takes a moment more.
+            // The shim has responded or died; wait for it to exit.
             let _ = reaper.await;
         });
     }
@@ -81,7 +81,7 @@ impl Engine {
         let record = slot.record();
         let exit = self.inner.launcher.records.exit(&record.id, record.starts);
         if exit.is_none() {
-            // The shim is gone without a word, so its container must not go on unsupervised.
+            // The shim died without a record, so kill the container rather than leave it unsupervised.
             cgroup::kill_all(&record.cgroups);
         }
         let status = exit.map_or_else(|| Record::unknown_end(now()), |exit| crate::container::exit_status(&exit));
@@ -96,9 +96,9 @@ impl Engine {
             data.paused = false;
         }
         crash_point!("end.noticed");
-        // Before the exit is visible, so that a polling client does not take it for the final exit.
+        // Do this before the exit is visible, so that a polling client does not mistake it for the final exit.
         self.restart_by_policy(slot, &status);
-        // Told before the clearing up, which takes longer; a new start waits for its turn.
+        // Publish the exit before the slower cleanup. A new start waits for the lock.
         self.record_end(slot, status).await;
         self.tell_surroundings(&record, false);
         crash_point!("end.recorded");
@@ -108,7 +108,7 @@ impl Engine {
         self.remove_if_asked(slot);
     }
 
-    /// A container that shall not outlive its end goes, as soon as its turn is over.
+    /// Removes an auto-remove container as soon as its lock is released.
     pub(super) fn remove_if_asked(&self, slot: &Slot) {
         let record = slot.record();
         if !record.config.auto_remove {
@@ -119,10 +119,10 @@ impl Engine {
             let _no_restart = restarts.write().await;
             let options = RemoveOptions { force: false, volumes: true };
             match engine.remove(&id, options).await {
-                // Somebody else was quicker, or has started it again.
+                // It was already removed or restarted.
                 Ok(()) | Err(RemoveError::Missing { .. } | RemoveError::Running { .. }) => {}
                 Err(error) => {
-                    tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not be removed after its end");
+                    tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not auto-remove the container after its exit");
                 }
             }
         });
@@ -141,7 +141,7 @@ impl Engine {
         });
         if let Err(error) = self.save(&record).await {
             // The next engine reads the shim's record instead.
-            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not record the end");
+            tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not record the exit");
         }
     }
 }

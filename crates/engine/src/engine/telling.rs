@@ -6,7 +6,7 @@ use super::Engine;
 use crate::container::{ContainerId, EventKind, EventSubject, Record};
 use crate::events::{Happening, NetworkEvent, Pruned, VolumeEvent};
 
-/// Whom an event of a container is about.
+/// The container details for an event.
 pub(super) fn subject_of(record: &Record) -> EventSubject {
     let mut labels = record.image.labels.clone();
     labels.extend(record.config.labels.clone());
@@ -29,7 +29,7 @@ impl Engine {
         self.inner.events.tell(Happening::Container { id: id.clone(), kind, subject: Arc::new(subject) });
     }
 
-    /// Tells that a container that runs has its volumes and is on its networks, or no more.
+    /// Emits the volume mount and network connect events of a starting container, or their opposites.
     pub(super) fn tell_surroundings(&self, record: &Record, begins: bool) {
         let id = &record.id;
         for volume in crate::container::volumes(id, &record.config, &record.image) {
@@ -46,8 +46,8 @@ impl Engine {
         }
     }
 
-    /// Tells that a container is on a network, or no more; `between` where it is one between hosts, as one of this host may have
-    /// the same name.
+    /// Emits a network connect or disconnect event. `between` marks an overlay network, since a local one may have the
+    /// same name.
     pub(super) fn tell_network(&self, name: &str, between: bool, container: &ContainerId, begins: bool) {
         let (id, driver) = if between {
             (String::new(), "overlay")
@@ -60,7 +60,7 @@ impl Engine {
         self.inner.events.tell(Happening::Network { id, name: name.to_owned(), driver, kind });
     }
 
-    /// Tells that everything of a kind that nothing used was removed, by whoever did it.
+    /// Emits a prune event on behalf of the caller that did the pruning.
     pub fn tell_pruned(&self, of: Pruned, freed_bytes: u64) {
         self.inner.events.tell(Happening::Pruned { of, freed_bytes });
     }

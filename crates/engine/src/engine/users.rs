@@ -11,19 +11,20 @@ use crate::container::{
 };
 
 impl Engine {
-    /// The user namespaces of this host's containers.
+    /// This host's user namespace settings.
     #[must_use]
     pub fn user_namespaces(&self) -> UserNamespaces {
         self.inner.launcher.confining.users
     }
 
-    /// Why this host can give containers no user namespaces, if it cannot.
+    /// Why this host does not support user namespaces, if it does not.
     #[must_use]
     pub fn user_namespaces_refusal(&self) -> Option<&str> {
         self.inner.launcher.confining.users_refusal.as_deref()
     }
 
-    /// Refuses what excludes a container's user namespace. That of one that joins others is only known when it starts.
+    /// Rejects settings that are incompatible with a container's user namespace. For a container that joins others,
+    /// that is only known at start.
     pub(super) fn check_users(&self, config: &ContainerConfig) -> Result<(), SpecError> {
         let is_open = joins_others(config) && config.user_namespace != UserNamespaceMode::Private;
         if is_open || !is_user_namespace_wanted(config, self.user_namespaces()) {
@@ -32,7 +33,7 @@ impl Engine {
         check_users(config)
     }
 
-    /// The user namespace of a container that starts: that of those whose namespaces it joins, or one of its own.
+    /// The user namespace of a starting container: that of the containers it joins, or its own.
     pub(super) fn users_of(&self, record: &Record, joined: &Joined) -> Result<Option<Users>, UsersError> {
         let config = &record.config;
         let mut others = self.others(config, joined).into_iter();
@@ -78,7 +79,7 @@ impl Engine {
     }
 }
 
-/// Which user namespace a process is in, as the kernel names it.
+/// The kernel's identifier of a process's user namespace.
 fn namespace(process: Peer) -> Option<std::path::PathBuf> {
     fs::read_link(format!("/proc/{}/ns/user", process.pid)).ok()
 }

@@ -1,4 +1,4 @@
-//! Stores the last health status, for the next engine.
+//! Persists the last health status for the next engine.
 
 use std::fs;
 use std::io;
@@ -6,10 +6,10 @@ use std::path::PathBuf;
 
 use crate::container::HealthState;
 
-/// The last verdict on a running container, in its run directory: lost with a reboot, kept over the engine's death.
+/// A running container's last health status, in its run directory. It survives an engine restart but not a reboot.
 pub(super) struct VerdictFile {
     pub path: PathBuf,
-    /// Which start of the container it speaks of.
+    /// The container start that it belongs to.
     pub start: u64,
 }
 
@@ -21,9 +21,9 @@ impl VerdictFile {
 
     pub fn write(&self, state: &HealthState) {
         let text = serde_json::to_vec(&(self.start, state)).map_err(io::Error::from);
-        // A verdict that is not kept is found again by the next probe.
+        // If this fails, the next probe restores the status.
         if let Err(error) = text.and_then(|text| fs::write(&self.path, text)) {
-            tracing::debug!(%error, path = %self.path.display(), "a verdict is not kept");
+            tracing::debug!(%error, path = %self.path.display(), "could not save the health status");
         }
     }
 }

@@ -1,4 +1,4 @@
-//! The data of volumes: backups, restores and moves.
+//! Volume data: backups, restores and moves.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -18,30 +18,29 @@ use crate::image::pack::{PackError, Reading};
 use crate::image::stream::{channel, pump};
 use crate::volume::{AloneClaim, Origin, ReadClaim, VolumeDataError, VolumeError, write_archive};
 
-/// A client that takes nothing for this time does not keep containers paused any longer.
+/// How long a stalled client may keep containers paused.
 const STALLED: Duration = Duration::from_secs(30);
 
-/// Who else may have a volume while it is read.
+/// The consistency guarantee while a volume is read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consistency {
-    /// Its containers go on.
+    /// Its containers keep running.
     Live,
     /// Its running containers are paused.
     Paused,
-    /// No container runs with it, and none can start.
+    /// No container is running with it, and none can start.
     Alone,
 }
 
-/// The form of an archive.
+/// The format of an archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// Tar.
     Plain,
-    /// Tar, compressed by Zstandard.
+    /// Zstandard-compressed tar.
     Compressed,
 }
 
-/// Counts what is written.
+/// A writer that counts bytes.
 struct Counted {
     writer: PieceWriter,
     bytes: Arc<AtomicU64>,
@@ -59,14 +58,14 @@ impl Write for Counted {
     }
 }
 
-/// Cancels a reader whose client takes nothing.
+/// Cancels the read if the client stops consuming it.
 async fn watch(bytes: Arc<AtomicU64>, cancelled: CancellationToken) {
     let mut before = None;
     loop {
         tokio::time::sleep(STALLED).await;
         let now = bytes.load(Ordering::Relaxed);
         if before == Some(now) {
-            tracing::warn!("a client takes nothing of an archive: it is broken off, and the paused containers go on");
+            tracing::warn!("a client stopped reading an archive; aborting it and resuming the paused containers");
             cancelled.cancel();
             return;
         }
@@ -86,7 +85,7 @@ fn busy(name: &str) -> VolumeDataError {
     VolumeError::Busy { name: name.to_owned() }.into()
 }
 
-/// The paused containers of some volumes. They are resumed also if this is dropped.
+/// The paused containers of some volumes. Dropping it also resumes them.
 pub struct PausedVolumes {
     engine: Engine,
     held: Vec<ContainerId>,
@@ -97,7 +96,7 @@ impl PausedVolumes {
     /// Resumes the containers.
     ///
     /// # Errors
-    /// When one with the volumes may have run since the pause.
+    /// Fails if a container using the volumes may have run since the pause.
     pub async fn resume(mut self) -> Result<(), VolumeDataError> {
         let is_intact = self.held.iter().all(|id| self.engine.is_paused(id))
             && !self.claims.iter().any(|claim| claim.ended.is_cancelled());
@@ -118,7 +117,7 @@ impl Drop for PausedVolumes {
 }
 
 impl Engine {
-    /// The containers with a volume that run or start.
+    /// The running or starting containers that use a volume.
     fn running_with(&self, name: &str) -> Vec<ContainerId> {
         let runs = |state: &ContainerState| matches!(state, ContainerState::Starting | ContainerState::Running { .. });
         let has_it = |id: &ContainerId| {
@@ -135,16 +134,16 @@ impl Engine {
         Err(VolumeDataError::InUse { name: name.to_owned(), container })
     }
 
-    /// Whether a container with a volume runs or starts.
+    /// Whether a running or starting container uses a volume.
     #[must_use]
     pub fn is_volume_running(&self, name: &str) -> bool {
         !self.running_with(name).is_empty()
     }
 
-    /// Keeps containers with a volume from starting.
+    /// Prevents containers that use a volume from starting.
     ///
     /// # Errors
-    /// When one runs, or its data is being read or replaced.
+    /// Fails if one is running, or the data is being read or replaced.
     pub fn lock_volume(&self, name: &str) -> Result<AloneClaim, VolumeDataError> {
         let claim = self.volumes().claim_alone(name).ok_or_else(|| busy(name))?;
         self.check_stopped(name).map(|()| claim)
@@ -153,16 +152,16 @@ impl Engine {
     /// Renames a volume to `NAME.superseded-TIME`.
     ///
     /// # Errors
-    /// When it is missing or in use, or the disk refuses.
+    /// Fails if it is missing or in use, or on an I/O error.
     pub fn set_volume_aside(&self, name: &str) -> Result<(), VolumeDataError> {
         let _claim = self.lock_volume(name)?;
         self.volumes().inspect_local(name).and_then(|_| self.volumes().set_aside(name))
     }
 
-    /// Pauses the running containers of some volumes. The future must not be cancelled.
+    /// Pauses the running containers of some volumes. Not cancel-safe.
     ///
     /// # Errors
-    /// When the data of one is being replaced, or a container cannot be paused.
+    /// Fails if a volume's data is being replaced or a container cannot be paused.
     pub async fn pause_volumes(&self, names: &[String]) -> Result<PausedVolumes, VolumeDataError> {
         let claims = names.iter().map(|name| self.volumes().claim_read(name).ok_or_else(|| busy(name)));
         let mut paused =
@@ -175,31 +174,31 @@ impl Engine {
         Ok(paused)
     }
 
-    /// The copy `name` in a directory as the archive of the volume with this id. The directory is removed afterwards.
+    /// Archives the copy `name` in a directory as the volume with this id. The directory is removed afterwards.
     #[must_use]
     pub fn archive_copy(directory: tempfile::TempDir, name: String, id: String, form: Form) -> ArchiveStream {
         let (writer, stream) = outgoing(CancellationToken::new());
         tokio::task::spawn_blocking(move || {
             let written = write_form(&directory.path().join(&name).join("_data"), &id, writer, Reading::Still, form);
             if let Err(error) = written.and_then(|writer| Ok(writer.finish()?)) {
-                tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive is broken off");
+                tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive was aborted");
             }
         });
         stream
     }
 
-    /// The data of a volume as an archive.
+    /// Archives a volume's data.
     ///
     /// # Errors
-    /// When there is no such volume, its data is not on this host, or a container cannot be paused or runs. What fails later breaks
-    /// the archive off.
+    /// Fails if the volume is missing, its data is not on this host, or a container is running or cannot be paused.
+    /// Later errors abort the stream.
     pub async fn archive_volume(
         &self,
         name: &str,
         consistency: Consistency,
         form: Form,
     ) -> Result<ArchiveStream, VolumeDataError> {
-        // On a task of its own: a client that goes away must not leave containers paused.
+        // Use a separate task, so that a disconnecting client does not leave containers paused.
         let (engine, name) = (self.clone(), name.to_owned());
         let task = tokio::spawn(async move { engine.begin_archive(name, consistency, form).await });
         task.await.unwrap_or(Err(VolumeDataError::Interrupted))
@@ -237,16 +236,16 @@ impl Engine {
             let outcome = tokio::task::spawn_blocking(work).await.unwrap_or(Err(VolumeDataError::Interrupted));
             watched.inspect(tokio::task::JoinHandle::abort);
             if let Err(error) = outcome {
-                tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive is broken off");
+                tracing::warn!(volume = name, error = stack_faults::full_text(&error), "an archive was aborted");
             }
         });
         Ok(stream)
     }
 
-    /// Reads an archive as a restore would, without writing anything. Returns the number of its entries, and whether it has a digest.
+    /// Reads an archive like a restore, without writing anything. Returns its entry count and whether it has a digest.
     ///
     /// # Errors
-    /// When it is damaged or cut off.
+    /// Fails if it is corrupt or truncated.
     pub async fn verify_archive(
         &self,
         archive: &mut (impl AsyncRead + Send + Unpin),
@@ -260,12 +259,12 @@ impl Engine {
         outcome.unwrap_or(Err(VolumeDataError::Interrupted))
     }
 
-    /// Replaces the data of a volume by an archive, plain or compressed, when the archive is whole. A volume that is not there is
-    /// made. A move replaces no volume with another generation, and one with this generation is complete. Returns the volume with the
-    /// replaced data, if that is kept.
+    /// Replaces a volume's data with a plain or compressed archive, once that has been fully received. Creates the
+    /// volume if needed. A move never replaces a volume of another generation, and treats one of the same generation as
+    /// complete. Returns the volume with the old data, if that is kept.
     ///
     /// # Errors
-    /// When a container with the volume runs, or the archive is damaged. The volume has its old data then.
+    /// Fails if a container is running with the volume or the archive is corrupt. The old data is then unchanged.
     pub async fn restore_volume(
         &self,
         name: &str,
@@ -280,7 +279,7 @@ impl Engine {
                 Ok(volume) if only_own && volume.generation != generation => {
                     Err(VolumeDataError::Taken { name: name.clone() })
                 }
-                // An earlier attempt. Its tasks may have written since.
+                // An earlier attempt completed, and its tasks may have written since.
                 Ok(_) if only_own => Ok(true),
                 Ok(_) => engine.check_stopped(&name).map(|()| false),
                 Err(VolumeDataError::Volume(VolumeError::Missing { .. })) => Ok(false),
@@ -304,7 +303,7 @@ impl Engine {
         let mut restore = tokio::task::spawn_blocking(work);
         let outcome = tokio::select! {
             outcome = &mut restore => outcome,
-            // If the client ends in the middle, the writer is dropped, and the reader fails.
+            // If the client disconnects midway, the writer is dropped and the reader fails.
             _ = pump(archive, writer) => restore.await,
         };
         outcome.unwrap_or(Err(VolumeDataError::Interrupted))

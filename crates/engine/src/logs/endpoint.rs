@@ -3,52 +3,48 @@
 use std::fmt;
 use std::path::PathBuf;
 
-/// What is connected to.
+/// The transport and address of a log server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Endpoint {
-    /// Datagrams.
     Udp(Address),
-    /// A connection.
     Tcp(Address),
-    /// A connection in TLS.
     Tls(Address, TlsFiles),
-    /// A socket of this host, as a connection.
+    /// A Unix stream socket.
     Unix(PathBuf),
-    /// A socket of this host, by datagrams.
+    /// A Unix datagram socket.
     UnixDatagram(PathBuf),
     /// The socket of systemd's journal.
     Journal(PathBuf),
-    /// The first that is there of the sockets that a syslog daemon of this host has.
+    /// The first of the standard local syslog sockets that exists.
     LocalSyslog,
 }
 
 /// A host and a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// A name or an address, without brackets.
+    /// A hostname or IP address, without brackets.
     pub host: String,
-    /// The port.
     pub port: u16,
 }
 
-/// Files in the format PEM that a TLS connection is made with, on the host.
+/// The host's PEM files for a TLS connection.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// Authorities that are trusted beside the host's.
+    /// CAs to trust in addition to the host's.
     pub authorities: Option<PathBuf>,
-    /// Our own certificate and its key.
+    /// The client certificate and its key.
     pub identity: Option<(PathBuf, PathBuf)>,
-    /// Whoever answers is trusted.
+    /// Skip server verification.
     pub trusts_anybody: bool,
 }
 
 impl Endpoint {
-    /// Whether what is sent goes message by message, each of them whole or not at all.
+    /// Whether messages are sent individually and atomically.
     pub fn is_datagram(&self) -> bool {
         match self {
             Self::Udp(_) | Self::UnixDatagram(_) | Self::Journal(_) => true,
             Self::Tcp(_) | Self::Tls(..) | Self::Unix(_) => false,
-            // As it turns out: its messages are small and end with a line end, so that both are possible.
+            // It may be either type. Its messages are small and newline-terminated, so they suit both.
             Self::LocalSyslog => true,
         }
     }
@@ -79,27 +75,29 @@ pub fn scheme(text: &str) -> Option<(&str, &str)> {
     text.split_once("://").filter(|(scheme, _)| !scheme.is_empty())
 }
 
-/// Reads `host`, `host:port`, `[address]:port`. Without a port it is `default`; without that, one must be given.
+/// Parses `host`, `host:port` or `[address]:port`. The port is required unless `default` is set.
 pub fn address(text: &str, default: Option<u16>) -> Result<Address, String> {
-    // What comes after the host in a URL says nothing here.
+    // Ignore a URL's path.
     let text = text.split('/').next().unwrap_or(text);
     let (host, port) = match text.strip_prefix('[').and_then(|rest| rest.split_once(']')) {
         Some((host, "")) => (host, None),
-        Some((host, rest)) => (host, Some(rest.strip_prefix(':').ok_or_else(|| format!("`{text}` is no host:port"))?)),
+        Some((host, rest)) => {
+            (host, Some(rest.strip_prefix(':').ok_or_else(|| format!("`{text}` is not a valid host:port"))?))
+        }
         None => match text.rsplit_once(':') {
             Some((host, _)) if host.contains(':') => {
-                return Err(format!("address {text}: too many colons in address: an IPv6 address is in brackets"));
+                return Err(format!("address {text}: too many colons in address: put an IPv6 address in brackets"));
             }
             Some((host, port)) => (host, Some(port)),
             None => (text, None),
         },
     };
     let port = match port {
-        Some(port) => port.parse().map_err(|_| format!("`{port}` is no port"))?,
+        Some(port) => port.parse().map_err(|_| format!("`{port}` is not a valid port"))?,
         None => default.ok_or_else(|| format!("address {text}: missing port in address"))?,
     };
     if host.is_empty() {
-        return Err(format!("`{text}` names no host"));
+        return Err(format!("`{text}` has no host"));
     }
     Ok(Address { host: host.to_owned(), port })
 }

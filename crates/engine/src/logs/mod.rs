@@ -1,4 +1,4 @@
-//! Reads logs of containers: from the start or the end, for a period, and as a follower.
+//! Reads container logs: from the start or the tail, within a time range, or following.
 
 pub(crate) mod delivery;
 mod endpoint;
@@ -23,26 +23,26 @@ pub use self::options::DRIVERS;
 use self::reader::{Reader, numbers, tail};
 pub use self::stream::{Batch, LogStream};
 
-/// How often a followed log is looked at. The shim writes lines as they come and tells nobody.
+/// The poll interval for a followed log. The shim appends lines without notifying readers.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Which part of a log.
+/// Selects part of a log.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LogQuery {
-    /// Go on until the container ends.
+    /// Keep reading until the container exits.
     pub follow: bool,
-    /// With `follow`: go on when it is started again, until it is removed.
+    /// With `follow`: continue across restarts until the container is removed.
     pub restarts: bool,
-    /// Not before, in nanoseconds since the Unix epoch.
+    /// The earliest time, in nanoseconds since the Unix epoch.
     pub since: Option<u64>,
-    /// Not after, in nanoseconds since the Unix epoch.
+    /// The latest time, in nanoseconds since the Unix epoch.
     pub until: Option<u64>,
-    /// The number of records from the end; all unless said otherwise.
+    /// The number of records from the end. `None`: all.
     pub tail: Option<usize>,
 }
 
 impl LogQuery {
-    /// Those of some records, in order, that are asked for, and whether all that follow are too late.
+    /// Filters ordered records by the query. Also returns whether all later records are past `until`.
     fn choose(&self, mut records: Vec<LogRecord>) -> (Vec<LogRecord>, bool) {
         let end = self.until.and_then(|until| records.iter().position(|record| record.time > until));
         if let Some(end) = end {
@@ -60,48 +60,33 @@ impl LogQuery {
 pub struct LogRecord {
     /// Nanoseconds since the Unix epoch.
     pub time: u64,
-    /// Where it came from.
     pub source: Source,
-    /// As it was written, with its line end.
+    /// The raw bytes, including the newline.
     pub output: Bytes,
-    /// The line goes on in the next record of the source.
+    /// The line continues in the next record from the same source.
     pub partial: bool,
 }
 
-/// Why a log could not be read.
+/// An error reading a log.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
-    /// There is no such container.
-    #[error("there is no container {id}")]
-    Missing {
-        /// Its id.
-        id: String,
-    },
-    /// Its driver keeps it for itself.
+    #[error("container {id} does not exist")]
+    Missing { id: String },
+    /// The local files are reserved for the remote driver.
     #[error("the log of container {id} cannot be read: its logging option `cache-disabled` is set")]
-    NotReadable {
-        /// Its id.
-        id: String,
-    },
-    /// The disk.
+    NotReadable { id: String },
     #[error("could not read the log {path}")]
-    Disk {
-        /// Which file or directory.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A file is damaged; what comes after it is still given.
-    #[error("the log {path} is damaged from byte {offset} on")]
+    Disk { path: PathBuf, source: io::Error },
+    /// A file is corrupt. Later files are still read.
+    #[error("the log {path} is corrupt from byte {offset}")]
     Damaged {
-        /// Its path.
         path: PathBuf,
         /// Position in bytes.
         offset: u64,
     },
 }
 
-/// The file of a log that is written to now, was last, or will be first.
+/// A log's current file, which may not exist yet.
 pub(crate) fn newest_file(directory: &Path) -> Option<PathBuf> {
     let Some(number) = numbers(directory).ok()?.pop() else {
         return Some(directory.join(stack_shim::log_record::file_name(1)));
@@ -110,11 +95,11 @@ pub(crate) fn newest_file(directory: &Path) -> Option<PathBuf> {
     names.into_iter().map(|name| directory.join(name)).find(|path| path.exists())
 }
 
-/// Held while a reader needs the names of a log's files.
+/// Held while a reader needs to open a log's files by name.
 pub(crate) type NamesGuard = tokio::sync::OwnedRwLockReadGuard<()>;
 
-/// Reads the log in `directory`. `running` says whether the container still runs; a followed log ends with it. `names` is given
-/// back once the log can be read to its end without the names of its files, which is soon after the end.
+/// Reads the log in `directory`. A followed log ends when `running` becomes false. `names` is released once all
+/// remaining files are open, soon after the container exits.
 pub(crate) fn read(
     directory: PathBuf,
     query: LogQuery,
@@ -132,7 +117,7 @@ pub(crate) fn read(
         let (mut batch, mut reader) = match start {
             Ok(start) => start,
             Err(error) => {
-                // A reader that has gone needs no answer.
+                // The receiver may be gone.
                 let _ = sender.send(Err(error)).await;
                 return;
             }
@@ -143,10 +128,11 @@ pub(crate) fn read(
                 let permit = loop {
                     tokio::select! {
                         permit = sender.reserve() => break permit,
-                        // Whoever takes the log may stall; its files are there for as long as they are held.
+                        // The receiver may stall, so open the files when the container exits. They stay readable while
+                        // open.
                         changed = running.changed(), if names.is_some() => {
                             if changed.is_err() || !*running.borrow() {
-                                // What does not work is told when these records are gone.
+                                // Any error is reported after these records.
                                 let _ = reader.hold();
                                 names = None;
                             }
@@ -159,10 +145,10 @@ pub(crate) fn read(
             if is_last {
                 return;
             }
-            // Asked before reading: what was written before the end is read after it was known.
+            // Check before reading, so that output written before the exit is not missed.
             let goes_on = *running.borrow_and_update();
             if goes_on && reader.holds() {
-                // It was started again, and more files may come.
+                // The container restarted, so more files may appear.
                 names = lock.as_ref().and_then(|lock| Arc::clone(lock).try_read_owned().ok());
                 reader.release();
             }

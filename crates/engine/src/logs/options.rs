@@ -1,4 +1,4 @@
-//! Pure. Log drivers and their options. Error texts are Docker's, if it has one.
+//! Pure. Log drivers and their options. Uses Docker's error messages where they exist.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -11,94 +11,90 @@ use crate::config::Logging;
 
 pub use stack_oci::container::LOG_DRIVERS as DRIVERS;
 
-/// A file that is full is followed by the next one.
+/// The default file size at which a log rotates.
 const MAX_BYTES: u64 = 20 << 20;
 /// The default number of files.
 const MAX_FILES: u32 = 5;
-/// Output that waits for the disk where the container does not.
+/// The default buffer size in non-blocking mode.
 const BUFFER: u64 = 1 << 20;
 
-/// What is done with a container's output.
+/// How a container's output is handled.
 #[derive(Debug, Clone)]
 pub struct Plan {
     /// `None`: output is discarded.
     pub files: Option<Files>,
-    /// Whether the files are for everybody, or only for what sends them.
+    /// Whether clients may read the files, or only the remote driver.
     pub readable: bool,
-    /// Labels and variables that are told with the output.
+    /// The labels and variables attached to the output.
     pub attributes: Attributes,
-    /// The tag, where one is asked for.
+    /// The tag, if configured.
     pub tag: Option<Tag>,
-    /// Where it is sent, beside the files.
+    /// The remote destination, in addition to the files.
     pub remote: Option<Remote>,
 }
 
-/// The files on this host.
+/// Settings of the local log files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Files {
-    /// A file that has so many bytes is full.
+    /// The file size at which the log rotates.
     pub max_bytes: u64,
     /// The number of files that are kept.
     pub max_files: u32,
-    /// Full ones are compressed.
+    /// Compress rotated files.
     pub compress: bool,
-    /// In place of the container, so many bytes wait for a slow disk.
+    /// The size of the buffer that keeps a slow disk from blocking the container.
     pub buffer_bytes: Option<u64>,
 }
 
-/// Where output is sent.
+/// Settings of a remote log destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remote {
-    /// To whom.
     pub endpoint: Endpoint,
-    /// In which form.
     pub format: Format,
-    /// Whoever starts a container by hand is told when nobody is there.
+    /// Fail a manual start if the server is unreachable.
     pub must_answer: bool,
-    /// The pause after the first attempt that failed.
+    /// The initial retry delay.
     pub retry_wait: Duration,
-    /// After so many attempts more, output is given up; never where there is none.
+    /// Output is dropped after this many retries. `None`: retry forever.
     pub max_retries: Option<u32>,
-    /// The bytes of one message.
+    /// The size of one message, in bytes.
     pub chunk: u64,
-    /// A connection is made anew after that time.
+    /// Reconnect at this interval.
     pub reconnect_after: Option<Duration>,
-    /// Whoever takes nothing, or confirms nothing, for so long is given up.
+    /// Timeout for the server to accept or acknowledge data.
     pub timeout: Duration,
 }
 
-/// The form in which output is sent.
+/// The wire format of forwarded output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// Lines of syslog.
     Syslog {
         /// From 0 to 23.
         facility: u8,
-        /// How a line looks.
         layout: SyslogLayout,
     },
     /// The native protocol of systemd's journal.
     Journald,
     /// The forward protocol of fluentd.
     Fluentd {
-        /// Times have nanoseconds.
+        /// Send times with nanoseconds.
         sub_second: bool,
-        /// The other side confirms what it has.
+        /// Require acknowledgements from the server.
         acknowledged: bool,
     },
     /// Graylog's extended log format.
     Gelf {
-        /// Of datagrams.
+        /// Only applies to UDP.
         compression: GelfCompression,
         /// From 0 to 9.
         level: u32,
     },
 }
 
-/// How a line of syslog looks.
+/// The layout of a syslog line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SyslogLayout {
-    /// As local programs write it: without the host.
+    /// The format of local programs, without the hostname.
     Local,
     /// RFC 3164.
     Rfc3164,
@@ -108,14 +104,12 @@ pub enum SyslogLayout {
     Rfc5424Micro,
 }
 
-/// How a datagram is compressed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum GelfCompression {
     /// RFC 1952.
     Gzip,
     /// RFC 1950.
     Zlib,
-    /// Not.
     None,
 }
 
@@ -154,7 +148,7 @@ const FLUENTD: [&str; 11] = [
     "fluentd-write-timeout",
 ];
 
-/// Where systemd's journal takes entries.
+/// The socket of systemd's journal.
 const JOURNAL: &str = "/run/systemd/journal/socket";
 
 fn unknown(driver: &str, key: &str) -> String {
@@ -179,20 +173,20 @@ fn known(driver: &str, key: &str) -> bool {
         }
 }
 
-/// What is to be done with the output.
-///
-/// # Errors
-/// What is wrong with the driver or its options.
+/// Validates the driver and its options, and plans how to handle the output.
 pub fn decide(logging: &Logging) -> Result<Plan, String> {
     let options = &logging.options;
     let driver = logging.driver.as_deref().filter(|driver| !driver.is_empty());
-    // What nobody has chosen takes what Docker's own default does.
+    // Without a driver, accept the options of Docker's default driver.
     let named = driver.unwrap_or("json-file");
     if !DRIVERS.contains(&named) {
-        return Err(format!("logger: no log driver named '{named}' is registered: there are {}", DRIVERS.join(", ")));
+        return Err(format!(
+            "logger: no log driver named '{named}' is registered: the available drivers are {}",
+            DRIVERS.join(", ")
+        ));
     }
     if named == "none" {
-        // As Docker, which has nobody to give them to.
+        // Ignore these, as Docker does when there is no driver to use them.
         let (attributes, tag) = (Attributes::default(), None);
         return Ok(Plan { files: None, readable: false, attributes, tag, remote: None });
     }
@@ -223,7 +217,7 @@ fn text<'a>(options: &'a Options, key: &str) -> Option<&'a str> {
     options.get(key).map(String::as_str).filter(|value| !value.is_empty())
 }
 
-/// A value that is not as it should be, as Go's parsers have it.
+/// Parses an option. Errors mimic those of Go's parsers.
 fn parsed<T>(options: &Options, key: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, String> {
     let value = text(options, key);
     value.map(|value| read(value).map_err(|reason| format!("invalid value for log opt '{key}': {reason}"))).transpose()
@@ -253,7 +247,7 @@ fn json_files(options: &Options, by_default: bool) -> Result<Files, String> {
         return Err("max-size must be a positive number".to_owned());
     }
     let count = options.get("max-file").map(|count| {
-        count.parse::<i64>().map_err(|_| format!("invalid value for log opt 'max-file': \"{count}\" is no number"))
+        count.parse::<i64>().map_err(|_| format!("invalid value for log opt 'max-file': \"{count}\" is not a number"))
     });
     let count = match count.transpose()? {
         Some(count) if count < 1 => return Err("max-file cannot be less than 1".to_owned()),
@@ -261,8 +255,8 @@ fn json_files(options: &Options, by_default: bool) -> Result<Files, String> {
         None => None,
     };
     let compress = parsed(options, "compress", values::boolean)?;
-    // A log without bounds fills the disk of its host, so what is not said is bounded; what Docker derives from what is
-    // said is as there.
+    // An unbounded log would fill the host's disk, so unset limits get defaults. Defaults that Docker derives from
+    // other options are the same here.
     let max_files = count.unwrap_or(if size.is_some() && !by_default { 1 } else { MAX_FILES });
     if compress == Some(true) && (max_files == 1 || (size.is_none() && count.is_some())) {
         return Err("compress cannot be true when max-file is less than 2 or max-size is not set".to_owned());
@@ -271,7 +265,7 @@ fn json_files(options: &Options, by_default: bool) -> Result<Files, String> {
     Ok(Files { max_bytes: size.unwrap_or(MAX_BYTES), max_files, compress, buffer_bytes: None })
 }
 
-/// The files as the driver `local` keeps them, or as it keeps them for those that send.
+/// The file settings of the `local` driver, or of a remote driver's local cache.
 fn local_files(options: &Options, prefix: &str) -> Result<Files, String> {
     let key = |name: &str| format!("{prefix}{name}");
     let max_bytes = match options.get(&key("max-size")) {
@@ -382,22 +376,18 @@ const FACILITIES: [(&str, u8); 20] = [
 ];
 
 fn socket(key: &str, path: &str) -> Result<PathBuf, String> {
-    if path.starts_with('/') {
-        Ok(path.into())
-    } else {
-        Err(format!("{key}: `{path}` is no absolute path of a socket"))
-    }
+    if path.starts_with('/') { Ok(path.into()) } else { Err(format!("{key}: `{path}` is not an absolute socket path")) }
 }
 
 fn syslog_tls(options: &Options) -> Result<TlsFiles, String> {
     let file = |key: &str| match text(options, key) {
-        Some(path) if !path.starts_with('/') => Err(format!("log opt '{key}': `{path}` is no absolute path")),
+        Some(path) if !path.starts_with('/') => Err(format!("log opt '{key}': `{path}` is not an absolute path")),
         path => Ok(path.map(PathBuf::from)),
     };
     let identity = match (file("syslog-tls-cert")?, file("syslog-tls-key")?) {
         (Some(certificate), Some(key)) => Some((certificate, key)),
         (None, None) => None,
-        _ => return Err("log opts 'syslog-tls-cert' and 'syslog-tls-key' belong together".to_owned()),
+        _ => return Err("log opts 'syslog-tls-cert' and 'syslog-tls-key' must be set together".to_owned()),
     };
     let trusts_anybody = match options.get("syslog-tls-skip-verify").map(String::as_str) {
         None => false,
@@ -443,12 +433,12 @@ fn fluentd(options: &Options) -> Result<Remote, String> {
         sub_second: boolean("fluentd-sub-second-precision")?.unwrap_or(false),
         acknowledged: boolean("fluentd-request-ack")?.unwrap_or(false),
     };
-    let number = |value: &str| value.parse::<u32>().map_err(|_| format!("\"{value}\" is no number"));
+    let number = |value: &str| value.parse::<u32>().map_err(|_| format!("\"{value}\" is not a number"));
     let mut remote = remote(endpoint, format, !asynchronous);
     remote.retry_wait = span("fluentd-retry-wait")?.unwrap_or(Duration::from_secs(1));
     remote.max_retries = parsed(options, "fluentd-max-retries", number)?;
     if let Some(limit) = parsed(options, "fluentd-buffer-limit", values::memory_size)? {
-        // No record is longer than 16 KiB, and one is always sent.
+        // A message must fit at least one record, which is at most 16 KiB.
         remote.chunk = limit.clamp(16 * 1024, 1 << 20);
     }
     remote.reconnect_after = reconnect_after;

@@ -39,7 +39,7 @@ fn files_are_bounded_and_compressed() {
 }
 
 #[test]
-fn what_is_wrong_is_refused_in_dockers_words() {
+fn invalid_options_are_rejected_with_docker_messages() {
     for (driver, option, text) in [
         ("", ("colour", "red"), "unknown log opt 'colour' for json-file log driver"),
         ("json-file", ("colour", "red"), "unknown log opt 'colour' for json-file log driver"),
@@ -121,7 +121,7 @@ fn what_is_wrong_is_refused_in_dockers_words() {
 }
 
 #[test]
-fn senders_know_where_to_and_in_which_form() {
+fn remote_drivers_get_their_endpoint_and_format() {
     let local = sent("syslog", &[]);
     assert_eq!(local.endpoint, Endpoint::LocalSyslog);
     assert_eq!(local.format, Format::Syslog { facility: 3, layout: SyslogLayout::Local });

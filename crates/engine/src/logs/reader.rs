@@ -1,4 +1,4 @@
-//! Reads the files of a log in order, from any position, compressed or not.
+//! Reads a log's plain or compressed files in order, from any position.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::fs::{self, File};
@@ -11,17 +11,17 @@ use stack_shim::log_record::{Broken, compressed_name, decode, file_name, file_nu
 
 use super::{LogError, LogRecord};
 
-/// What is read at a time by those who want all of it: as much as a processor's own cache holds while it is gone through.
+/// The read size for bulk reads, chosen to fit into a CPU cache.
 pub(super) const CHUNK: u64 = 256 << 10;
 
-/// The numbers of the files that there are, in order.
+/// The numbers of the existing log files, in order.
 pub(super) fn numbers(directory: &Path) -> Result<Vec<u64>, LogError> {
     let disk = |source| LogError::Disk { path: directory.to_owned(), source };
     match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         Err(error) => Err(disk(error)),
         Ok(entries) => {
-            // A file has two names for a moment when it has just been compressed.
+            // A file briefly exists under both names after it is compressed.
             let mut all = BTreeSet::new();
             for entry in entries {
                 all.extend(entry.map_err(disk)?.file_name().to_str().and_then(file_number));
@@ -31,16 +31,16 @@ pub(super) fn numbers(directory: &Path) -> Result<Vec<u64>, LogError> {
     }
 }
 
-/// An open file of a log.
+/// An open log file.
 enum Content {
     Plain(File),
     Compressed(Box<GzDecoder<File>>),
 }
 
 impl Content {
-    /// Opens a file at a place in what was written to it. `None` when it is not there, under either name.
+    /// Opens a file at an uncompressed offset. `None` if it exists under neither name.
     fn open(directory: &Path, number: u64, offset: u64) -> Result<Option<Self>, LogError> {
-        // A compressed file is there before the plain one goes, so that in this order one of them is found.
+        // The compressed file appears before the plain one is removed, so this order always finds one.
         for (name, compressed) in [(file_name(number), false), (compressed_name(number), true)] {
             let path = directory.join(name);
             let opened = File::open(&path).and_then(|mut file| {
@@ -66,7 +66,7 @@ impl Content {
     fn read(&mut self, most: u64, to: &mut Vec<u8>) -> io::Result<usize> {
         match self {
             Self::Plain(file) => {
-                // Room for all of it at once: what grows is copied again and again.
+                // Reserve the space up front, to avoid repeated reallocation.
                 let left = file.metadata()?.len().saturating_sub(file.stream_position()?).min(most);
                 to.reserve(usize::try_from(left).unwrap_or(0));
                 file.take(most).read_to_end(to)
@@ -76,25 +76,25 @@ impl Content {
     }
 }
 
-/// Whether a decompressor says that what it was given is not whole.
+/// Whether a decompression error means corrupt or truncated input.
 fn is_damage(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData | io::ErrorKind::UnexpectedEof)
 }
 
-/// Reads one file after another, from wherever it is.
+/// Reads the files in sequence, starting at any position.
 pub(super) struct Reader {
     directory: PathBuf,
     number: u64,
     content: Option<Content>,
     offset: u64,
     pending: Vec<u8>,
-    /// All later files, once nothing more is written: they are read also when their names are gone.
+    /// All later files, opened once the log stops growing, so that they stay readable after deletion.
     held: Option<VecDeque<(u64, Content)>>,
-    /// Files that were taken away before they were read, or before it was known that they were read to their end.
+    /// Files that were deleted before they were known to be fully read.
     pub missed: u64,
-    /// The bytes of one read.
+    /// Bytes per read.
     pub chunk: u64,
-    /// What it is in cannot be decompressed further.
+    /// The current file cannot be decompressed any further.
     damaged: bool,
 }
 
@@ -113,7 +113,7 @@ impl Reader {
         }
     }
 
-    /// The number of the file, and the place in it, that comes next.
+    /// The file number and offset of the next read.
     pub fn position(&self) -> (u64, u64) {
         (self.number, self.offset)
     }
@@ -122,12 +122,12 @@ impl Reader {
         self.directory.join(file_name(self.number))
     }
 
-    /// Whether all files that will ever be read are open.
+    /// Whether all remaining files are open.
     pub fn holds(&self) -> bool {
         self.held.is_some()
     }
 
-    /// Opens everything that there is, of a log that does not grow any more.
+    /// Opens all remaining files of a log that has stopped growing.
     pub fn hold(&mut self) -> Result<(), LogError> {
         let mut held = VecDeque::new();
         for number in numbers(&self.directory)? {
@@ -135,13 +135,13 @@ impl Reader {
                 continue;
             }
             let offset = if number == self.number { self.offset } else { 0 };
-            // One that is not there was rotated away; one that is damaged is told as it is come to.
+            // A missing file was rotated out. A corrupt one is reported when it is reached.
             match Content::open(&self.directory, number, offset) {
                 Ok(Some(content)) if number == self.number => self.content = Some(content),
                 Ok(Some(content)) => held.push_back((number, content)),
                 Ok(None) => {}
                 Err(LogError::Damaged { path, offset }) => {
-                    tracing::warn!(path = %path.display(), offset, "a log is damaged")
+                    tracing::warn!(path = %path.display(), offset, "a log is corrupt")
                 }
                 Err(error) => return Err(error),
             }
@@ -150,7 +150,7 @@ impl Reader {
         Ok(())
     }
 
-    /// Goes on by the names of the files: what was held may grow again.
+    /// Returns to opening files by name, since the log may grow again.
     pub fn release(&mut self) {
         self.held = None;
         self.content = None;
@@ -158,7 +158,7 @@ impl Reader {
     }
 
     fn go_to(&mut self, number: u64, content: Option<Content>) {
-        // Those in between, and this one if it was never there.
+        // Count the skipped files, and the current one if it was never opened.
         let here = u64::from(self.content.is_none());
         self.missed = self.missed.saturating_add(number.saturating_sub(self.number + 1)).saturating_add(here);
         (self.number, self.content, self.offset) = (number, content, 0);
@@ -166,7 +166,7 @@ impl Reader {
         self.damaged = false;
     }
 
-    /// Goes on to the next of the files that are held.
+    /// Advances to the next held file.
     fn next_held(&mut self) -> bool {
         let next = self.held.as_mut().and_then(VecDeque::pop_front);
         let Some((number, content)) = next else { return false };
@@ -174,7 +174,8 @@ impl Reader {
         true
     }
 
-    /// Appends what there is now, up to about [`chunk`](Self::chunk), to `to`. False when there was nothing.
+    /// Appends the available records, up to about [`chunk`](Self::chunk) bytes, to `to`. Returns false if there were
+    /// none.
     pub fn read(&mut self, to: &mut VecDeque<LogRecord>) -> Result<bool, LogError> {
         while self.held.is_some() {
             if self.read_file(to)? {
@@ -185,7 +186,7 @@ impl Reader {
             }
         }
         loop {
-            // Looked at before the file is read to its end: nothing is added to a file once the next one is there.
+            // List the files before reading to the end: a file is complete once the next one exists.
             let later = numbers(&self.directory)?.into_iter().find(|&number| number > self.number);
             if self.read_file(to)? {
                 return Ok(true);
@@ -197,7 +198,7 @@ impl Reader {
         }
     }
 
-    /// Gives up the rest of this file; the next one is not.
+    /// Skips the rest of this file and continues with the next.
     fn give_up(&mut self) {
         self.number += 1;
         self.content = None;
@@ -209,7 +210,7 @@ impl Reader {
         self.missed = missed;
     }
 
-    /// The same, of the file that it is in alone.
+    /// Like `read`, but only from the current file.
     pub fn read_file(&mut self, to: &mut VecDeque<LogRecord>) -> Result<bool, LogError> {
         if self.content.is_none() && self.held.is_none() {
             match Content::open(&self.directory, self.number, self.offset) {
@@ -223,7 +224,7 @@ impl Reader {
             }
         }
         let path = self.path();
-        // Not there yet, or rotated away.
+        // Not created yet, or rotated out.
         let Some(content) = &mut self.content else { return Ok(false) };
         if !self.damaged {
             match content.read(self.chunk, &mut self.pending) {
@@ -232,7 +233,7 @@ impl Reader {
                 Err(source) => return Err(LogError::Disk { path, source }),
             }
         }
-        // The records share what was read: a million small copies would cost more than everything else here.
+        // The records share one buffer, since a million small copies would dominate the cost.
         let read = Bytes::from(std::mem::take(&mut self.pending));
         let mut at = 0;
         let result = loop {
@@ -246,7 +247,7 @@ impl Reader {
                         partial: !record.output.ends_with(b"\n"),
                     });
                 }
-                // What was whole is given first; the next call finds the damage again.
+                // Return the intact records first. The next call hits the corruption again.
                 Err(_) if at > 0 => break Ok(true),
                 Err(Broken::Short) if !self.damaged => break Ok(false),
                 Err(Broken::Short | Broken::Damaged) => {
@@ -262,7 +263,7 @@ impl Reader {
     }
 }
 
-/// The last `count` records of what is there, and the reader that goes on behind them.
+/// The last `count` records, and a reader positioned after them.
 pub(super) fn tail(directory: &Path, count: usize) -> Result<(VecDeque<LogRecord>, Reader), LogError> {
     let all = numbers(directory)?;
     let newest = all.last().copied().unwrap_or(1);
@@ -276,12 +277,12 @@ pub(super) fn tail(directory: &Path, count: usize) -> Result<(VecDeque<LogRecord
                 Ok(true) => {}
                 Ok(false) => break,
                 Err(LogError::Damaged { path, offset }) => {
-                    tracing::warn!(path = %path.display(), offset, "a log is damaged");
+                    tracing::warn!(path = %path.display(), offset, "a log is corrupt");
                     break;
                 }
                 Err(error) => return Err(error),
             }
-            // No more of a file is kept than can be of use.
+            // Keep only as many records as are needed.
             records.drain(..records.len().saturating_sub(wanted));
         }
         if number == newest {

@@ -28,7 +28,7 @@ async fn times(directory: &Path, query: LogQuery) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn all_the_end_and_spans_of_time() {
+async fn full_tail_and_time_range_queries() {
     let place = tempfile::tempdir().unwrap();
     assert_eq!(times(&place.path().join("absent"), LogQuery::default()).await, Vec::<u64>::new());
     write(place.path(), 3, 0..10);
@@ -78,7 +78,7 @@ async fn a_log_can_be_followed_over_restarts_until_the_container_is_removed() {
             seen.push(stream.next().await.unwrap().unwrap().time);
         }
         sender.send(false).unwrap();
-        // Nobody needs the names of a log that does not grow.
+        // The names lock is released once the log stops growing.
         drop(lock.write().await);
         write(place.path(), 1, start..end);
         sender.send(true).unwrap();
@@ -94,7 +94,7 @@ async fn a_log_can_be_followed_over_restarts_until_the_container_is_removed() {
 }
 
 #[tokio::test]
-async fn a_log_that_is_being_read_outlives_its_names() {
+async fn log_stays_readable_after_its_files_are_deleted() {
     let place = tempfile::tempdir().unwrap();
     write(place.path(), 1, 0..600);
     let (sender, running) = watch::channel(true);
@@ -105,7 +105,7 @@ async fn a_log_that_is_being_read_outlives_its_names() {
     assert_eq!(stream.next().await.unwrap().unwrap().time, 0);
     write(place.path(), 2, 600..601);
     write(place.path(), 3, 601..700);
-    // Nobody takes more of it than was taken already.
+    // The reader consumes nothing further.
     sender.send(false).unwrap();
     drop(lock.write().await);
     fs::remove_dir_all(place.path()).unwrap();
@@ -114,7 +114,7 @@ async fn a_log_that_is_being_read_outlives_its_names() {
 }
 
 #[tokio::test]
-async fn a_damaged_file_is_told_and_the_next_one_read() {
+async fn corrupt_file_is_reported_and_the_next_one_is_read() {
     let place = tempfile::tempdir().unwrap();
     write(place.path(), 1, 0..3);
     let path = place.path().join(file_name(1));
@@ -128,7 +128,7 @@ async fn a_damaged_file_is_told_and_the_next_one_read() {
     assert_eq!(all[1].as_ref().unwrap().time, 3);
 }
 
-/// Puts the compressed file in place of the plain one, as the shim does.
+/// Replaces the plain file with a compressed one, as the shim does.
 fn compress(directory: &Path, number: u64) {
     let plain = directory.join(file_name(number));
     let mut compressed = GzEncoder::new(Vec::new(), Compression::fast());
@@ -138,7 +138,7 @@ fn compress(directory: &Path, number: u64) {
 }
 
 #[tokio::test]
-async fn compressed_files_are_read_by_everybody_also_while_they_are_being_compressed() {
+async fn files_are_readable_during_and_after_compression() {
     let place = tempfile::tempdir().unwrap();
     write(place.path(), 1, 0..600);
     let (sender, running) = watch::channel(true);
@@ -157,13 +157,13 @@ async fn compressed_files_are_read_by_everybody_also_while_they_are_being_compre
     assert_eq!(seen, (0..800).collect::<Vec<_>>());
     let tail = LogQuery { tail: Some(150), ..LogQuery::default() };
     assert_eq!(times(place.path(), tail).await, (650..800).collect::<Vec<_>>());
-    // Both are there for a moment: no line twice.
+    // Both files exist briefly, but no line is returned twice.
     write(place.path(), 2, 600..700);
     assert_eq!(times(place.path(), LogQuery::default()).await, (0..800).collect::<Vec<_>>());
 }
 
 #[tokio::test]
-async fn a_damaged_compressed_file_gives_what_is_whole_and_the_next_one_is_read() {
+async fn corrupt_compressed_file_yields_its_intact_records() {
     let place = tempfile::tempdir().unwrap();
     write(place.path(), 1, 0..5000);
     compress(place.path(), 1);
@@ -187,7 +187,7 @@ async fn a_damaged_compressed_file_gives_what_is_whole_and_the_next_one_is_read(
     }
 }
 
-/// What a container wrote: lines of any bytes, long ones in parts.
+/// Random container output: lines of arbitrary bytes, with long ones split.
 fn outputs() -> impl Strategy<Value = Vec<(bool, u64, Vec<u8>)>> {
     let text = prop_oneof![
         proptest::collection::vec(any::<u8>(), 0..40),
@@ -199,7 +199,7 @@ fn outputs() -> impl Strategy<Value = Vec<(bool, u64, Vec<u8>)>> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn every_query_gives_what_a_naive_reader_gives(
+    fn every_query_matches_a_naive_reader(
         outputs in outputs(),
         limit in 100usize..40_000,
         compressed in any::<u8>(),

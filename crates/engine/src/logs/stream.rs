@@ -1,4 +1,4 @@
-//! Log records in batches. Passing on single records would cost more than reading them.
+//! Log records in batches, since passing single records would cost more than reading them.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -8,14 +8,14 @@ use tokio::sync::mpsc;
 
 use super::{LogError, LogRecord};
 
-/// What was read at once, in order.
+/// The records from one read, in order.
 pub type Batch = Result<Vec<LogRecord>, LogError>;
 
 /// A stream of records: one by one as a [`Stream`], or with [`next_batch`](Self::next_batch).
 #[derive(Debug)]
 pub struct LogStream {
     batches: mpsc::Receiver<Batch>,
-    /// The rest of a batch of which some were taken one by one.
+    /// The remainder of a partially consumed batch.
     rest: std::vec::IntoIter<LogRecord>,
 }
 
@@ -26,15 +26,15 @@ impl LogStream {
         Self { batches, rest: Vec::new().into_iter() }
     }
 
-    /// A stream that has one error to tell.
+    /// A stream that yields only this error.
     pub(crate) fn refused(error: LogError) -> Self {
         let (sender, receiver) = mpsc::channel(1);
-        // There is room for one, and the receiver is here.
+        // Cannot fail: the channel has room and the receiver is alive.
         let _ = sender.try_send(Err(error));
         Self::new(receiver)
     }
 
-    /// What comes next and was read at once; `None` at the end. It may be dropped before it is ready, and nothing is lost.
+    /// The next batch, or `None` at the end. Cancel-safe.
     pub async fn next_batch(&mut self) -> Option<Batch> {
         if self.rest.len() > 0 {
             return Some(Ok(std::mem::take(&mut self.rest).collect()));

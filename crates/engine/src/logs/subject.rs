@@ -1,27 +1,25 @@
-//! Pure. The container's properties in messages of remote drivers: tag and attributes.
+//! Pure. The container properties in messages of remote drivers: tag and attributes.
 
 use std::collections::BTreeMap;
 
 use regex::Regex;
 
-/// A container, for the drivers.
+/// The container details that log drivers use.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Subject {
-    /// Its identifier.
     pub id: String,
-    /// For people.
     pub name: String,
-    /// Of its image, with the algorithm.
+    /// Includes the algorithm prefix.
     pub image_id: String,
-    /// As it was asked for.
+    /// The image as requested.
     pub image_name: String,
-    /// What is run, with its arguments.
+    /// The program and its arguments.
     pub command: Vec<String>,
     /// Milliseconds since the Unix epoch.
     pub created_at: u64,
     /// `KEY=value`.
     pub environment: Vec<String>,
-    /// The image's and its own.
+    /// The image's labels merged with the container's.
     pub labels: BTreeMap<String, String>,
     /// The host's name.
     pub host: String,
@@ -33,13 +31,13 @@ fn short(id: &str) -> &str {
 }
 
 impl Subject {
-    /// The first twelve characters of its identifier.
+    /// The first twelve characters of its id.
     pub fn short_id(&self) -> &str {
         short(&self.id)
     }
 }
 
-/// A tag with places for what is known of a container, such as `{{.Name}}/{{.ID}}`.
+/// A tag template with placeholders for container details, such as `{{.Name}}/{{.ID}}`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tag(Vec<Part>);
 
@@ -65,19 +63,20 @@ impl Default for Tag {
 }
 
 impl Tag {
-    /// Reads a template. Of Docker's language there is what names something of the container.
+    /// Parses a template. Supports only the container fields of Docker's template language.
     pub fn parse(text: &str) -> Result<Self, String> {
         let (mut parts, mut rest) = (Vec::new(), text);
         while let Some((before, after)) = rest.split_once("{{") {
             let (action, next) =
-                after.split_once("}}").ok_or_else(|| format!("log tag `{text}`: an action `{{{{` is not closed"))?;
+                after.split_once("}}").ok_or_else(|| format!("log tag `{text}`: unclosed action `{{{{`"))?;
             if !before.is_empty() {
                 parts.push(Part::Text(before.to_owned()));
             }
             parts.push(Part::parse(action.trim()).ok_or_else(|| {
                 format!(
-                    "log tag `{text}`: `{{{{{action}}}}}` is not known: .ID, .FullID, .Name, .ImageID, .ImageFullID, .ImageName, \
-                     .Command, .Hostname, .DaemonName and `index .ContainerLabels \"KEY\"` are"
+                    "log tag `{text}`: unknown action `{{{{{action}}}}}`: expected .ID, .FullID, .Name, .ImageID, \
+                     .ImageFullID, .ImageName, .Command, .Hostname, .DaemonName or `index .ContainerLabels \
+                     \"KEY\"`"
                 )
             })?);
             rest = next;
@@ -88,7 +87,7 @@ impl Tag {
         Ok(Self(parts))
     }
 
-    /// The tag of a container.
+    /// Renders the tag for a container.
     pub fn of(&self, subject: &Subject) -> String {
         let parts = self.0.iter().map(|part| match part {
             Part::Text(text) => text.clone(),
@@ -127,7 +126,7 @@ impl Part {
     }
 }
 
-/// Which labels and variables of a container go with its output.
+/// Selects the labels and variables that are attached to a container's output.
 #[derive(Debug, Clone, Default)]
 pub struct Attributes {
     labels: Vec<String>,
@@ -155,7 +154,7 @@ impl Attributes {
         })
     }
 
-    /// Those of a container, under names as `name` makes them.
+    /// A container's attributes, with keys converted by `name`.
     pub fn of(&self, subject: &Subject, name: impl Fn(&str) -> String) -> BTreeMap<String, String> {
         let variables: BTreeMap<&str, &str> =
             subject.environment.iter().filter_map(|entry| entry.split_once('=')).collect();
@@ -166,7 +165,7 @@ impl Attributes {
         let wanted_variables = variables.into_iter().filter(|(key, _)| {
             self.variables.iter().any(|wanted| wanted == key) || matching(&self.variables_matching, key)
         });
-        // A variable goes over a label of the same name.
+        // A variable overrides a label of the same name.
         wanted_labels.chain(wanted_variables).map(|(key, value)| (name(key), value.to_owned())).collect()
     }
 }
@@ -203,8 +202,8 @@ mod tests {
         assert_eq!(tag("{{.Command}}@{{.Hostname}} by {{.DaemonName}}"), "nginx -g@host-1 by stack");
         assert_eq!(tag("{{index .ContainerLabels \"team\"}}-{{index .ContainerLabels \"none\"}}"), "blue-");
         assert_eq!(tag("plain"), "plain");
-        assert!(Tag::parse("{{.ID").unwrap_err().contains("not closed"));
-        assert!(Tag::parse("{{.Port}}").unwrap_err().contains("`{{.Port}}` is not known"));
+        assert!(Tag::parse("{{.ID").unwrap_err().contains("unclosed action"));
+        assert!(Tag::parse("{{.Port}}").unwrap_err().contains("unknown action `{{.Port}}`"));
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Pure. Values of log options, read as Docker reads them.
+//! Pure. Parses log option values like Docker.
 
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ pub fn memory_size(text: &str) -> Result<u64, String> {
     size::binary(text).map_err(|_| format!("invalid size: '{text}'"))
 }
 
-/// One of the words for true and false.
+/// Parses a boolean in any of its accepted spellings.
 pub fn boolean(text: &str) -> Result<bool, String> {
     match text {
         "1" | "t" | "T" | "TRUE" | "true" | "True" => Ok(true),
@@ -23,7 +23,7 @@ pub fn boolean(text: &str) -> Result<bool, String> {
     }
 }
 
-/// A span of time such as `500ms` or `1m30s`.
+/// A duration such as `500ms` or `1m30s`.
 pub fn duration(text: &str) -> Result<Duration, String> {
     stack_units::duration::parse(text).map_err(|_| format!("\"{text}\" is not a duration such as 500ms or 1m30s"))
 }
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_of_a_thousand_or_of_1024() {
+    fn sizes_use_base_1000_or_1024() {
         for (text, bytes) in [("10", 10), ("10k", 10_000), ("10K", 10_000), ("10kb", 10_000), ("1.5m", 1_500_000)] {
             assert_eq!(human_size(text), Ok(bytes), "{text}");
         }
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn durations_are_sums() {
+    fn duration_parts_are_summed() {
         assert_eq!(duration("1m30s"), Ok(Duration::from_secs(90)));
         assert_eq!(duration("1.5s"), Ok(Duration::from_millis(1500)));
         assert_eq!(duration("250ms"), Ok(Duration::from_millis(250)));
@@ -61,7 +61,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "\\PC{0,20}") {
+        fn arbitrary_text_does_not_panic(text in "\\PC{0,20}") {
             let _ = (human_size(&text), memory_size(&text), duration(&text), boolean(&text));
         }
     }

@@ -1,5 +1,5 @@
-//! Work on the data of volumes, and containers that start meanwhile. A container that starts ends a consistent backup. It cannot
-//! start while the data is replaced or moved.
+//! Coordinates operations on volume data with container starts. A start cancels a consistent backup, and is rejected
+//! while the data is being replaced or moved.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -12,7 +12,7 @@ pub(super) struct Claims(Mutex<HashMap<String, Claimed>>);
 
 #[derive(Debug, Default)]
 struct Claimed {
-    /// Readers that need an unchanged volume, by their numbers.
+    /// Readers that need the volume to stay unchanged, by number.
     readers: BTreeMap<u64, CancellationToken>,
     /// The number of the next reader.
     next: u64,
@@ -20,17 +20,17 @@ struct Claimed {
     alone: bool,
 }
 
-/// A volume that is read without changes.
+/// A claim for a consistent read of a volume.
 #[derive(Debug)]
 pub(crate) struct ReadClaim {
     claims: Arc<Claims>,
     volume: String,
     number: u64,
-    /// Cancelled when a container with the volume starts.
+    /// Cancelled when a container that uses the volume starts.
     pub ended: CancellationToken,
 }
 
-/// A volume that no container can start with.
+/// An exclusive claim: no container that uses the volume can start.
 #[derive(Debug)]
 pub struct AloneClaim {
     claims: Arc<Claims>,
@@ -39,11 +39,11 @@ pub struct AloneClaim {
 
 impl Claims {
     fn all(&self) -> MutexGuard<'_, HashMap<String, Claimed>> {
-        // Each change is complete when something can panic.
+        // Each change completes before anything can panic.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// None: another claim has the volume alone.
+    /// Returns `None` if the volume has an exclusive claim.
     pub fn read(self: &Arc<Self>, volume: &str) -> Option<ReadClaim> {
         let mut all = self.all();
         let claimed = all.entry(volume.to_owned()).or_default();
@@ -57,7 +57,7 @@ impl Claims {
         Some(ReadClaim { claims: Arc::clone(self), volume: volume.to_owned(), number, ended })
     }
 
-    /// None: there is another claim on the volume.
+    /// Returns `None` if the volume has any other claim.
     pub fn alone(self: &Arc<Self>, volume: &str) -> Option<AloneClaim> {
         let mut all = self.all();
         let claimed = all.entry(volume.to_owned()).or_default();
@@ -68,7 +68,7 @@ impl Claims {
         Some(AloneClaim { claims: Arc::clone(self), volume: volume.to_owned() })
     }
 
-    /// A container with the volume starts. False: it cannot now.
+    /// Called when a container that uses the volume starts. Returns false if it must not start now.
     pub fn start(&self, volume: &str) -> bool {
         let all = self.all();
         let Some(claimed) = all.get(volume) else { return true };
@@ -88,7 +88,7 @@ impl Claims {
 
 impl Drop for ReadClaim {
     fn drop(&mut self) {
-        // The last pieces of a complete archive are still on their way: nothing is cancelled.
+        // Do not cancel: the last chunks of a complete archive may still be in flight.
         self.claims.give_back(&self.volume, |claimed| drop(claimed.readers.remove(&self.number)));
     }
 }
@@ -104,7 +104,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_ends_readers_and_waits_for_who_has_the_volume_alone() {
+    fn start_cancels_readers_and_is_blocked_by_an_exclusive_claim() {
         let claims = Arc::new(Claims::default());
         let (one, other) = (claims.read("rows").unwrap(), claims.read("rows").unwrap());
         assert!(claims.alone("rows").is_none());

@@ -1,4 +1,4 @@
-//! The data of a volume as an archive, and a volume from an archive.
+//! Archives a volume's data, and restores a volume from an archive.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -20,99 +20,78 @@ use crate::image::tar_reader::{TarError, TarReader};
 use crate::image::unpack::{Extraction, UnpackError, UnpackLimits, Unpacked, extract};
 use crate::snapshot::removal::remove_tree;
 
-/// An operator's own data has no limit but the disk.
+/// An operator's own data is only limited by the disk.
 const UNLIMITED: UnpackLimits = UnpackLimits { entries: u64::MAX, bytes: u64::MAX, length: u64::MAX };
-/// Tar pads an archive to whole records, of 10 KiB by default. More zeros are what an interrupted download left of a file.
+/// Tar pads an archive to whole records, 10 KiB by default. More zeros indicate an interrupted download into a
+/// preallocated file.
 const MAX_PADDING_BYTES: u64 = 1 << 20;
 
-/// Why the data of a volume could not be read or replaced.
+/// An error reading or replacing a volume's data.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeDataError {
-    /// There is no such volume, or its record cannot be read.
     #[error(transparent)]
     Volume(#[from] VolumeError),
-    /// The driver options mount something in the place of the directory.
-    #[error("volume `{name}` mounts {device}: use the tools of that storage")]
+    /// The driver options mount other storage over the directory.
+    #[error("volume `{name}` mounts {device}: use that storage's own tools")]
     Elsewhere {
-        /// Its name.
         name: String,
         /// The source of the mount.
         device: String,
     },
-    /// A container with the volume runs.
     #[error("volume `{name}` is in use by container {container}: stop it first")]
-    InUse {
-        /// Its name.
-        name: String,
-        /// Name of the container.
-        container: String,
-    },
-    /// There is a volume of this name with other data.
-    #[error("this host has another volume `{name}`: remove it first")]
-    Taken {
-        /// Its name.
-        name: String,
-    },
-    /// A container could not be paused.
-    #[error("a container with the volume cannot be paused")]
+    InUse { name: String, container: String },
+    /// A volume with this name holds different data.
+    #[error("this host has a different volume named `{name}`: remove it first")]
+    Taken { name: String },
+    #[error("could not pause a container that uses the volume")]
     Pause(#[source] Box<dyn std::error::Error + Send + Sync>),
-    /// The archive could not be written.
     #[error(transparent)]
     Pack(#[from] PackError),
     /// A paused container was resumed by another request.
-    #[error("a container was resumed, started or stopped while its volume was read")]
+    #[error("a container was resumed, started or stopped while its volume was being read")]
     Resumed,
-    /// The archive cannot be read.
     #[error("the archive cannot be read, and nothing was changed")]
     Archive(#[source] TarError),
-    /// The compressed archive cannot be read.
     #[error("the archive cannot be decompressed, and nothing was changed")]
     Compression(#[source] io::Error),
-    /// The archive is not complete.
-    #[error("the archive has no end, and nothing was changed: it was cut off, or is no tar archive")]
+    #[error("the archive has no end marker, and nothing was changed: it is truncated or not a tar archive")]
     CutOff,
     /// Something other than padding follows the end marker.
-    #[error("the archive has data after its end, and nothing was changed: it is damaged, or is no tar archive")]
+    #[error("the archive has trailing data, and nothing was changed: it is damaged or not a tar archive")]
     TrailingData,
     /// A restore would only empty the volume.
     #[error("the archive has no entries, and nothing was changed")]
     Empty,
-    /// The content differs from its digest.
-    #[error("the archive is damaged, and nothing was changed: its content differs from its digest")]
+    #[error("the archive is damaged, and nothing was changed: its content does not match its digest")]
     Damaged,
-    /// The archive could not be unpacked.
     #[error("the archive could not be unpacked, and nothing was changed")]
     Unpack(#[source] UnpackError),
-    /// The disk.
     #[error("could not {action} for volume `{name}`")]
     Disk {
-        /// The attempt, as a verb.
+        /// The failed operation, as a verb phrase.
         action: &'static str,
-        /// Its name.
         name: String,
-        /// The cause.
         source: io::Error,
     },
-    /// Work of this program was cut short.
-    #[error("the work was interrupted")]
+    #[error("the operation was interrupted")]
     Interrupted,
 }
 
-/// New data of a volume beside it. Dropped, it is removed.
+/// A volume's new data, staged next to it. Removed on drop.
 pub(crate) struct Arrival {
     directory: tempfile::TempDir,
-    /// The archive has the owner and mode of the directory itself.
+    /// The archive includes the owner and mode of the root directory.
     describes_root: bool,
-    /// The id of the volume that the archive was made of, if it says so.
+    /// The id of the archive's source volume, if it names one.
     source_id: Option<String>,
 }
 
-/// Where the new data of a volume comes from.
+/// The source of a volume's new data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// A backup may be of any volume, so the volume keeps its id.
+    /// A backup may come from any volume, so the target keeps its id.
     Backup {
-        /// The replaced data stays, as another volume.
+        /// Keep the replaced data as another volume.
         keep: bool,
     },
     /// The same volume on another host.
@@ -133,7 +112,7 @@ pub(crate) fn write_archive<W: Write>(data: &Path, id: &str, writer: W, reading:
     Ok(packer.finish()?.into_inner())
 }
 
-/// Unpacks an archive into an empty directory. It is whole when this returns. Also returns the id that it announces.
+/// Unpacks a complete archive into an empty directory. Also returns the volume id that it announces.
 fn unpack(archive: impl Read + Send, root: &Path) -> Result<(Unpacked, Option<String>), VolumeDataError> {
     let opened = File::open(root)
         .map_err(|source| VolumeDataError::Unpack(UnpackError::Io { action: "open", path: root.to_owned(), source }))?;
@@ -148,7 +127,7 @@ fn unpack(archive: impl Read + Send, root: &Path) -> Result<(Unpacked, Option<St
     Ok((unpacked, source_id))
 }
 
-/// Reads an archive without unpacking it. Returns the number of its entries, and whether it has a digest.
+/// Reads an archive without unpacking it. Returns its entry count and whether it has a digest.
 pub(crate) fn verify(archive: impl Read + Send) -> Result<(u64, bool), VolumeDataError> {
     let (entries, _, seal) = read_whole(archive, |reader| {
         let mut entries = 0;
@@ -162,7 +141,7 @@ pub(crate) fn verify(archive: impl Read + Send) -> Result<(u64, bool), VolumeDat
 
 type Entries<'a, 'b> = TarReader<Unsealing<&'a mut (dyn Read + 'b)>>;
 
-/// Lets `read` count and use the entries of an archive, and checks its end. Also returns the id that the archive announces.
+/// Passes an archive's entries to `read`, then validates its end. Also returns the volume id that it announces.
 fn read_whole<T>(
     archive: impl Read + Send,
     read: impl FnOnce(&mut Entries<'_, '_>) -> Result<(u64, T), VolumeDataError>,
@@ -185,7 +164,7 @@ fn read_whole<T>(
     }
 }
 
-/// The length of the rest of a stream. `None`: it has another byte than zero.
+/// The length of the rest of a stream, or `None` if it contains a non-zero byte.
 fn count_zeros(rest: &mut impl Read) -> io::Result<Option<u64>> {
     let (mut zeros, mut buffer) = (0, vec![0; 64 << 10]);
     loop {
@@ -202,10 +181,10 @@ fn count_zeros(rest: &mut impl Read) -> io::Result<Option<u64>> {
 }
 
 impl Volumes {
-    /// The volume, if its data is on the disk of this host.
+    /// Looks up a volume whose data is on this host's disk.
     ///
     /// # Errors
-    /// It is missing, or mounts other storage.
+    /// Fails if it is missing or mounts other storage.
     pub fn inspect_local(&self, name: &str) -> Result<Volume, VolumeDataError> {
         let volume = self.inspect(name)?;
         match volume.options.get("device") {
@@ -214,9 +193,9 @@ impl Volumes {
         }
     }
 
-    /// Unpacks an archive beside the volumes, and returns when it is whole and on the disk.
+    /// Unpacks an archive next to the volumes, and returns once it is complete and synced.
     pub(crate) fn receive(&self, name: &str, archive: impl Read + Send) -> Result<Arrival, VolumeDataError> {
-        let failed = |source| VolumeDataError::Disk { action: "make a directory", name: name.to_owned(), source };
+        let failed = |source| VolumeDataError::Disk { action: "create a directory", name: name.to_owned(), source };
         let directory = tempfile::Builder::new().prefix(NEW).tempdir_in(&self.root).map_err(failed)?;
         let data = directory.path().join("_data");
         fs::create_dir(&data)
@@ -227,7 +206,7 @@ impl Volumes {
             fs::rename(data.join(SHIPPED), directory.path().join(SHIPPED)).map_err(failed)?;
         }
         let sync = || Ok(nix::unistd::syncfs(File::open(&data)?)?);
-        sync().map_err(|source| VolumeDataError::Disk { action: "write everything", name: name.to_owned(), source })?;
+        sync().map_err(|source| VolumeDataError::Disk { action: "sync the data", name: name.to_owned(), source })?;
         Ok(Arrival { directory, describes_root, source_id })
     }
 
@@ -239,10 +218,10 @@ impl Volumes {
         Ok(())
     }
 
-    /// Makes a directory with synced data a new volume. Without an id it gets a new one.
+    /// Turns a directory of synced data into a new volume. Generates an id if none is given.
     ///
     /// # Errors
-    /// The name is invalid or taken, or the disk refuses.
+    /// Fails if the name is invalid or taken, or on an I/O error.
     pub fn adopt(
         &self,
         name: &str,
@@ -255,7 +234,7 @@ impl Volumes {
         let volume = Volume::new(name, labels);
         let created_at = UNIX_EPOCH + Duration::from_millis(volume.created_at);
         let adopt = || {
-            // Another host has sent it, and a link would lead a container out of the volume.
+            // The data came from another host, and a symlink here would let a container escape the volume.
             if ![directory, &directory.join("_data")]
                 .iter()
                 .all(|path| path.symlink_metadata().is_ok_and(|found| found.is_dir()))
@@ -268,7 +247,7 @@ impl Volumes {
             if self.root.join(name).exists() && self.root.join(name).join("_data").symlink_metadata().is_err() {
                 remove_tree(&self.root.join(name))?;
             }
-            // That of an interrupted attempt. If it stays, the next line fails.
+            // Remove the record of an interrupted attempt. If this fails, so does the next line.
             let _ = fs::remove_file(directory.join(RECORD));
             Volume { generation, id: id.or(volume.id), ..volume }.write(directory, created_at)?;
             self.rename_durably(directory, &self.root.join(name), RenameFlags::RENAME_NOREPLACE)
@@ -289,8 +268,8 @@ impl Volumes {
         Ok(())
     }
 
-    /// Exchanges a volume in one step, or creates it. Returns the volume that has the old data, if that is kept. `generation`: see
-    /// [`Volume::generation`].
+    /// Atomically replaces or creates a volume. Returns the volume with the old data, if that is kept. For
+    /// `generation`, see [`Volume::generation`].
     pub(crate) fn replace(
         &self,
         name: &str,
@@ -320,7 +299,7 @@ impl Volumes {
             let used_at = fs::metadata(directory.join(RECORD))?.modified()?;
             Volume { generation, id: moved_id.or(present.id), ..present }.write(&new, used_at)?;
             if let Some(kept) = &kept {
-                // Before the exchange: after a crash, a directory that is no volume is removed.
+                // Do this before the swap, since a directory that is not a volume is removed after a crash.
                 let aside = self.root.join(kept);
                 fs::rename(std::mem::replace(&mut new, aside.clone()), aside)?;
             }

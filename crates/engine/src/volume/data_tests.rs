@@ -21,7 +21,7 @@ fn restore(volumes: &Volumes, name: &str, archive: &[u8]) -> Result<(), VolumeDa
     volumes.replace(name, arrival, &BTreeMap::new(), 7, Origin::Backup { keep: false }).map(drop)
 }
 
-/// A volume with what file systems have, and nothing that needs root.
+/// A volume with all file types and attributes that do not need root.
 fn filled(volumes: &Volumes, name: &str) -> std::path::PathBuf {
     let data = volumes.ensure(name, &BTreeMap::new(), None).unwrap();
     fs::create_dir(data.join("deep")).unwrap();
@@ -72,7 +72,7 @@ fn a_damaged_archive_changes_nothing() {
     let at = whole.windows(5).position(|window| window == b"words").unwrap();
     flipped[at] ^= 1;
     assert!(matches!(restore(&volumes, "rows", &flipped), Err(VolumeDataError::Damaged)));
-    // Cut within an entry, and between the last entry and the end.
+    // Truncated within an entry, and between the last entry and the end marker.
     assert!(matches!(restore(&volumes, "rows", &whole[..whole.len() / 2 + 7]), Err(VolumeDataError::Archive(_))));
     assert!(matches!(restore(&volumes, "rows", &whole[..whole.len() - 2048]), Err(VolumeDataError::CutOff)));
     assert!(matches!(restore(&volumes, "rows", b""), Err(VolumeDataError::CutOff)));
@@ -90,14 +90,14 @@ fn zeros_do_not_hide_damage() {
     let whole = archive(&volumes, "rows");
     fs::write(data.join("state"), "newer").unwrap();
     let padded = |bytes: &[u8], zeros: usize| [bytes, &vec![0; zeros]].concat();
-    // A download into a file of the full length stops anywhere before the seal.
+    // A download into a preallocated file may stop anywhere before the seal.
     for cut in (0..whole.len() - 2048).step_by(512) {
         assert!(restore(&volumes, "rows", &padded(&whole[..cut], whole.len() - cut)).is_err(), "{cut}");
     }
     let mut flipped = padded(&whole, 10_240);
     flipped[whole.windows(5).position(|window| window == b"words").unwrap()] ^= 1;
     assert!(matches!(restore(&volumes, "rows", &flipped), Err(VolumeDataError::Damaged)));
-    // Without both comments it is an archive of another program.
+    // Without either comment, it is a foreign archive.
     let foreign = &whole[1024..whole.len() - 2048];
     assert!(matches!(restore(&volumes, "rows", &padded(foreign, 2 << 20)), Err(VolumeDataError::CutOff)));
     // The superblock of ext4 begins at byte 1024.
@@ -142,7 +142,7 @@ fn attributes_are_restored_and_none_is_inherited() {
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8(output.stdout).unwrap()
     };
-    // User 1234 may read what is created in the directory from now on.
+    // A default ACL that lets user 1234 read new files in the directory.
     python(
         "entries = [(1, 7, -1), (2, 5, 1234), (4, 5, -1), (16, 5, -1), (32, 0, -1)]; \
          os.setxattr('deep', 'system.posix_acl_default', b'\\2\\0\\0\\0' + b''.join(struct.pack('<HHi', *e) for e in entries)); \
@@ -156,7 +156,7 @@ fn attributes_are_restored_and_none_is_inherited() {
 }
 
 #[test]
-fn names_of_an_archive_stay_below_the_volume() {
+fn archive_paths_cannot_escape_the_volume() {
     let place = tempfile::tempdir().unwrap();
     let volumes = volumes(place.path());
     fs::write(place.path().join("outside"), "mine").unwrap();
@@ -183,7 +183,7 @@ fn names_of_an_archive_stay_below_the_volume() {
 
 /// GNU tar reads and writes the same archives.
 #[test]
-fn gnu_tar_and_a_backup_understand_each_other() {
+fn backups_are_compatible_with_gnu_tar() {
     let place = tempfile::tempdir().unwrap();
     let volumes = volumes(place.path());
     let data = filled(&volumes, "rows");

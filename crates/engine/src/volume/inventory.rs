@@ -1,4 +1,4 @@
-//! What a cluster needs to know of the volumes of a host, and what it asks the host to keep.
+//! The volume inventory that a host reports to its cluster, and the volumes that the cluster asks it to retain.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -8,7 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use super::{RECORD, Volume, VolumeError, Volumes};
 
-/// A cluster reads a removal within seconds, so older ones may be forgotten.
+/// The cluster picks up a removal within seconds, so older ones can be dropped.
 const MAX_REMOVED: usize = 1000;
 
 #[derive(Debug, Default)]
@@ -24,7 +24,7 @@ fn lock(names: &Mutex<BTreeSet<String>>) -> MutexGuard<'_, BTreeSet<String>> {
 }
 
 impl Volumes {
-    /// Grows after each change of a volume's record.
+    /// Incremented after each change to a volume's record.
     #[must_use]
     pub fn version(&self) -> u64 {
         self.tracking.version.load(Ordering::Acquire)
@@ -35,18 +35,18 @@ impl Volumes {
         self.tracking.version.fetch_add(1, Ordering::Release);
     }
 
-    /// A standby copy beside the volumes has changed. It has no event, because Docker's clients cannot see it.
+    /// Signals that a standby copy has changed. This emits no event, because Docker clients cannot see standby copies.
     pub fn note_standby_change(&self) {
         self.tracking.version.fetch_add(1, Ordering::Release);
         self.tracking.standbys.notify_one();
     }
 
-    /// Waits for [`Volumes::note_standby_change`]. For one waiter.
+    /// Waits for [`Volumes::note_standby_change`]. Supports a single waiter.
     pub async fn standby_changed(&self) {
         self.tracking.standbys.notified().await;
     }
 
-    /// Sets the volumes that are needed although no container may have them.
+    /// Sets the volumes to retain even if no container uses them.
     pub fn keep(&self, names: &BTreeSet<String>) {
         lock(&self.tracking.kept).clone_from(names);
     }
@@ -57,7 +57,7 @@ impl Volumes {
         lock(&self.tracking.kept).contains(name)
     }
 
-    /// A user has removed a volume on purpose.
+    /// Records that a user deliberately removed a volume.
     pub(super) fn note_removal(&self, name: &str) {
         let mut removed = lock(&self.tracking.removed);
         if removed.len() >= MAX_REMOVED {
@@ -67,16 +67,16 @@ impl Volumes {
         self.tracking.version.fetch_add(1, Ordering::Release);
     }
 
-    /// The volumes that users have removed since the start of the daemon, and that were not created again.
+    /// The volumes that users have removed since the daemon started, unless recreated.
     #[must_use]
     pub fn removed(&self) -> BTreeSet<String> {
         lock(&self.tracking.removed).clone()
     }
 
-    /// Raises [`Volume::generation`], durably.
+    /// Durably raises [`Volume::generation`].
     ///
     /// # Errors
-    /// The volume is missing or being replaced, or the disk refuses.
+    /// Fails if the volume is missing or being replaced, or on an I/O error.
     pub fn raise_generation(&self, name: &str, generation: u64) -> Result<(), VolumeError> {
         // Two tasks that share the volume must not lower each other's generation.
         static WRITING: Mutex<()> = Mutex::new(());

@@ -1,5 +1,5 @@
-//! Named volumes: directories `volumes/NAME/_data` with a record. A volume is created at its first use, and filled from the image
-//! by the shim.
+//! Named volumes: `volumes/NAME/_data` directories with a record. A volume is created on first use, and the shim
+//! populates it from the image.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -34,31 +34,32 @@ use stack_faults::crash_point;
 use stack_oci::Digest;
 pub(crate) use usage::bytes_below;
 
-/// The file in a volume's directory that says what it is.
+/// The metadata file in a volume's directory.
 const RECORD: &str = "volume.json";
-/// The agent's record of the files that it shipped into a volume. It lies beside the data, and archives carry it as a file.
+/// The agent's record of the files that it shipped into a volume. It is stored next to the data, and included in
+/// archives.
 const SHIPPED: &str = ".stack-shipped.json";
-/// How directories are called that are no volumes yet, and that are none any more. No volume's name begins so.
+/// Prefixes of directories for volumes that are being created or removed. No volume name can start with them.
 const NEW: &str = ".new-";
 const GONE: &str = ".gone-";
 const ID_BYTES: usize = 16;
 
-/// What is known of a volume.
+/// A volume's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Volume {
     /// Unique on the host.
     pub name: String,
-    /// Given when it was made.
+    /// Set at creation.
     pub labels: BTreeMap<String, String>,
     /// Milliseconds since the Unix epoch.
     pub created_at: u64,
-    /// The container that it belongs to alone, with which it is removed.
+    /// The container that owns this anonymous volume and removes it with itself.
     #[serde(default)]
     pub owner: Option<String>,
-    /// Of the driver: what is mounted in place of the directory.
+    /// Driver options, which describe what to mount over the directory.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub options: BTreeMap<String, String>,
-    /// The revision of the cluster's state at its last restore, move or new task. 0: there was none.
+    /// The cluster state revision of its last restore, move or new task; 0 if none.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub generation: u64,
     /// See [`Volume::id`]. Earlier releases stored none.
@@ -80,14 +81,15 @@ impl Volume {
         }
     }
 
-    /// Tells it from other volumes of the same name, in 32 hexadecimal digits. A move keeps it, and so does a restore in place.
+    /// 32 hexadecimal digits that distinguish it from other volumes of the same name. Preserved by a move and by an
+    /// in-place restore.
     #[must_use]
     pub fn id(&self) -> String {
         let derived = || Digest::of(format!("{} {}", self.name, self.created_at).as_bytes());
         self.id.clone().unwrap_or_else(|| derived().hex().chars().take(2 * ID_BYTES).collect())
     }
 
-    /// Writes the record into a new directory, with the time of the last use.
+    /// Writes the record into a new directory, with the last-use time.
     fn write(&self, directory: &Path, used_at: SystemTime) -> io::Result<()> {
         let mut file = fs::File::create_new(directory.join(RECORD))?;
         file.write_all(&serde_json::to_vec_pretty(self)?)?;
@@ -103,94 +105,50 @@ const fn is_zero(value: &u64) -> bool {
     *value == 0
 }
 
-/// Why a volume could not be made, read or removed.
+/// An error creating, reading or removing a volume.
 #[derive(Debug, thiserror::Error)]
 pub enum VolumeError {
-    /// Not a name.
     #[error(
-        "`{name}` cannot be the name of a volume: expected 1 to 200 letters, digits, `_`, `.` and `-`, a letter or digit first"
+        "invalid volume name `{name}`: expected 1 to 200 letters, digits, `_`, `.` and `-`, starting with a letter \
+         or digit"
     )]
-    Name {
-        /// Its name.
-        name: String,
-    },
-    /// There is none.
+    Name { name: String },
     #[error("get {name}: no such volume")]
-    Missing {
-        /// Its name.
-        name: String,
-    },
-    /// There is one of that name with other options.
-    #[error("volume `{name}` exists with other options: remove it first, or choose another name")]
-    Exists {
-        /// Its name.
-        name: String,
-    },
-    /// Its options.
-    #[error("volume `{name}` cannot be made")]
-    Options {
-        /// Its name.
-        name: String,
-        /// What is wrong with them.
-        source: OptionsError,
-    },
-    /// What it is of could not be mounted.
+    Missing { name: String },
+    #[error("volume `{name}` already exists with different options: remove it first, or choose another name")]
+    Exists { name: String },
+    #[error("volume `{name}` cannot be created")]
+    Options { name: String, source: OptionsError },
+    /// Its backing storage could not be mounted.
     #[error("volume `{name}` could not be mounted: {what}")]
-    Mount {
-        /// Its name.
-        name: String,
-        /// What was mounted.
-        what: String,
-        /// The kernel's answer.
-        source: io::Error,
-    },
-    /// Containers have it.
+    Mount { name: String, what: String, source: io::Error },
     #[error("remove {name}: volume is in use - [{}]: remove these containers first", containers.join(", "))]
-    InUse {
-        /// Its name.
-        name: String,
-        /// By whom.
-        containers: Vec<String>,
-    },
-    /// A service needs it.
+    InUse { name: String, containers: Vec<String> },
+    /// A deployed service needs it.
     #[error("remove {name}: volume is in use by a deployed service: remove the service first, or force the removal")]
-    Kept {
-        /// Its name.
-        name: String,
-    },
-    /// Its data is read, replaced or moved.
+    Kept { name: String },
     #[error("volume `{name}` is being read, restored or moved: try again later")]
-    Busy {
-        /// Its name.
-        name: String,
-    },
-    /// The disk.
+    Busy { name: String },
     #[error("could not {what} volume `{name}`")]
     Disk {
         /// `make`, `read`, `remove`.
         what: &'static str,
-        /// Its name.
         name: String,
-        /// The cause.
         source: io::Error,
     },
 }
 
-/// What a volume is made with.
+/// The settings for creating a volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct VolumeDescription {
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// What is mounted there, in the words of Docker's local driver; none: a directory of the host.
+    /// The options of Docker's local driver. If empty, the volume is a host directory.
     pub options: BTreeMap<String, String>,
 }
 
 impl VolumeDescription {
-    /// Whether a volume could be made so. `name` is for the message.
-    ///
-    /// # Errors
-    /// When an option is not known or makes no sense.
+    /// Validates the options. `name` is used in the error message.
     pub fn check(&self, name: &str) -> Result<(), VolumeError> {
         let parsed = options::parse(&self.options);
         parsed.map(drop).map_err(|source| VolumeError::Options { name: name.to_owned(), source })
@@ -207,16 +165,13 @@ pub struct Volumes {
     teller: Teller,
 }
 
-/// Whether an entry of a volume's directory belongs to its data.
+/// Whether an entry in a volume's directory is part of its data.
 #[must_use]
 pub fn is_data(name: &[u8]) -> bool {
     name == b"_data" || name == SHIPPED.as_bytes()
 }
 
-/// Checks the name of a volume.
-///
-/// # Errors
-/// It is invalid.
+/// Validates a volume name.
 pub fn check_name(name: &str) -> Result<(), VolumeError> {
     let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-');
     let starts = name.as_bytes().first().is_some_and(u8::is_ascii_alphanumeric);
@@ -227,7 +182,7 @@ pub fn check_name(name: &str) -> Result<(), VolumeError> {
     }
 }
 
-/// Takes away what a process that was killed has half made or half removed.
+/// Removes the partially created or removed volumes that a killed process left.
 fn sweep_unfinished(root: &Path) -> io::Result<()> {
     for entry in fs::read_dir(root)? {
         let entry = entry?;
@@ -240,10 +195,7 @@ fn sweep_unfinished(root: &Path) -> io::Result<()> {
 }
 
 impl Volumes {
-    /// The volumes below `root`, which is made.
-    ///
-    /// # Errors
-    /// When it cannot be made.
+    /// Opens the volumes under `root`, creating the directory if needed.
     pub fn open(root: &Path) -> io::Result<Self> {
         use std::os::unix::fs::DirBuilderExt;
         fs::DirBuilder::new().recursive(true).mode(0o711).create(root)?;
@@ -257,7 +209,7 @@ impl Volumes {
         })
     }
 
-    /// Tells of volumes that come and go here from now on.
+    /// Sets the bus for volume events.
     pub fn tell_to(&self, events: Events) {
         self.teller.tell_to(events);
     }
@@ -267,10 +219,10 @@ impl Volumes {
         self.teller.tell(|| Happening::Volume { name: name.to_owned(), kind });
     }
 
-    /// Makes a volume unless it is there, and says where its data lies.
+    /// Creates a volume unless it exists, and returns its data directory.
     ///
     /// # Errors
-    /// When the name is none, or the disk refuses.
+    /// Fails if the name is invalid, or on an I/O error.
     pub fn ensure(
         &self,
         name: &str,
@@ -281,10 +233,7 @@ impl Volumes {
         self.make(name, labels, &BTreeMap::new(), owner)
     }
 
-    /// The same for a volume of a container's own.
-    ///
-    /// # Errors
-    /// When the name is none, an option is not known, or the disk refuses.
+    /// Like `ensure`, for a container's anonymous volume. Also fails on an unknown option.
     pub fn ensure_own(
         &self,
         name: &str,
@@ -312,16 +261,16 @@ impl Volumes {
             }
             let volume =
                 Volume { owner: owner.map(str::to_owned), options: options.clone(), ..Volume::new(name, labels) };
-            // Made aside: what has the name is whole.
+            // Build it under a temporary name, so that a visible volume is always complete.
             let aside = tempfile::Builder::new().prefix(NEW).tempdir_in(&self.root)?;
             fs::create_dir(aside.path().join("_data"))?;
             crash_point!("volume.directory");
-            // Every other time is that of a use.
+            // Any other mtime means that the volume has been used.
             volume.write(aside.path(), UNIX_EPOCH + Duration::from_millis(volume.created_at))?;
             crash_point!("volume.written");
             match fs::rename(aside.path(), &directory) {
                 Ok(()) => drop(aside.keep()),
-                // Data without a record, of an engine that made volumes in place: it gets one.
+                // An older engine created volumes in place and left data without a record. Add one.
                 Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENOTEMPTY)) => {
                     fs::create_dir_all(&data)?;
                     fs::rename(aside.path().join(RECORD), &record)?;
@@ -339,10 +288,10 @@ impl Volumes {
         Ok(data)
     }
 
-    /// Makes a volume as somebody asks for it by name; one that is there stays as it is.
+    /// Creates a named volume on request. An existing one is left unchanged.
     ///
     /// # Errors
-    /// When the name is none, it is there with other options, an option is not known, or the disk refuses.
+    /// Fails if the name or an option is invalid, it exists with different options, or on an I/O error.
     pub fn create(
         &self,
         name: &str,
@@ -360,10 +309,7 @@ impl Volumes {
         self.make(name, labels, options, None).map(|_| ())
     }
 
-    /// Mounts what a volume is of, where it is of something, for a container that is to run.
-    ///
-    /// # Errors
-    /// When there is no such volume, or it cannot be mounted.
+    /// Mounts a volume's backing storage, if it has any, for a starting container.
     pub fn mount(&self, name: &str, container: &str) -> Result<(), VolumeError> {
         let volume = self.inspect(name)?;
         let source =
@@ -378,18 +324,12 @@ impl Volumes {
         })
     }
 
-    /// A file without a name on the disk of the volumes.
-    ///
-    /// # Errors
-    /// The disk refuses.
+    /// An unnamed temporary file on the volumes' disk.
     pub fn scratch(&self) -> io::Result<fs::File> {
         tempfile::tempfile_in(&self.root)
     }
 
-    /// A directory on the disk of the volumes that only root can enter. After a crash the next start removes it.
-    ///
-    /// # Errors
-    /// The disk refuses.
+    /// A temporary directory on the volumes' disk, accessible only to root. After a crash, the next start removes it.
     pub fn scratch_directory(&self) -> io::Result<tempfile::TempDir> {
         tempfile::Builder::new().prefix(NEW).permissions(fs::Permissions::from_mode(0o700)).tempdir_in(&self.root)
     }
@@ -400,20 +340,20 @@ impl Volumes {
         &self.root
     }
 
-    /// Reads the volume until a container starts with it. None: its data is replaced or moved now.
+    /// Claims the volume for reading until a container starts with it. `None` if its data is being replaced or moved.
     pub(crate) fn claim_read(&self, name: &str) -> Option<ReadClaim> {
         self.claims.read(name)
     }
 
-    /// Keeps containers with the volume from starting. None: its data is being read, replaced or moved.
+    /// Prevents containers that use the volume from starting. `None` if its data is being read, replaced or moved.
     pub(crate) fn claim_alone(&self, name: &str) -> Option<AloneClaim> {
         self.claims.alone(name)
     }
 
-    /// A container with the volume starts now.
+    /// Called when a container that uses the volume starts.
     ///
     /// # Errors
-    /// When the data of the volume is replaced or moved.
+    /// Fails if its data is being replaced or moved.
     pub fn begin_use(&self, name: &str) -> Result<(), VolumeError> {
         if !self.claims.start(name) {
             return Err(VolumeError::Busy { name: name.to_owned() });
@@ -422,47 +362,41 @@ impl Volumes {
         Ok(())
     }
 
-    /// The container does not run any more: what nobody has is unmounted. Returns everything that did not work.
+    /// Releases a stopped container's volumes and unmounts the unused ones. Returns all failures.
     #[must_use]
     pub fn leave(&self, container: &str) -> Vec<String> {
         self.mounts.leave(container, |name| self.root.join(name).join("_data"))
     }
 
-    /// Unmounts what no container has, once all that run have theirs.
+    /// Unmounts unused volumes. Call it after all running containers have acquired theirs.
     #[must_use]
     pub fn sweep(&self) -> Vec<String> {
         self.mounts.sweep(&self.root)
     }
 
-    /// How many bytes a volume's files take on the disk.
-    ///
-    /// # Errors
-    /// When there is none, or it cannot be read.
+    /// A volume's disk usage in bytes.
     pub fn size_bytes(&self, name: &str) -> Result<u64, VolumeError> {
         let data = self.data(name)?;
         bytes_below(&data).map_err(|source| VolumeError::Disk { what: "measure", name: name.to_owned(), source })
     }
 
-    /// The same. None: counting takes longer than until this time.
-    ///
-    /// # Errors
-    /// When there is none, or it cannot be read.
+    /// Like `size_bytes`, but returns `None` if the deadline passes.
     pub fn size_bytes_until(&self, name: &str, until: Instant) -> Result<Option<u64>, VolumeError> {
         let data = self.data(name)?;
         let counted = usage::bytes_below_until(&data, until);
         counted.map_err(|source| VolumeError::Disk { what: "measure", name: name.to_owned(), source })
     }
 
-    /// Notes that a container with the volume starts or ends now, as the time of the record. If it cannot be noted, only the
-    /// display is outdated.
+    /// Records a container's start or exit as the mtime of the volume's record. A failure only makes the displayed time
+    /// stale.
     pub(crate) fn note_use(&self, name: &str) {
         let note = || fs::File::open(self.root.join(name).join(RECORD))?.set_modified(SystemTime::now());
         if let Err(error) = note() {
-            tracing::debug!(volume = name, %error, "the use of a volume is not noted");
+            tracing::debug!(volume = name, %error, "could not record the use of a volume");
         }
     }
 
-    /// The last start or end of a container with the volume, in milliseconds since the Unix epoch.
+    /// The last start or exit of a container that uses the volume, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn last_used_at(&self, volume: &Volume) -> Option<u64> {
         let modified = fs::metadata(self.root.join(&volume.name).join(RECORD)).ok()?.modified().ok()?;
@@ -470,31 +404,25 @@ impl Volumes {
         (modified != volume.created_at).then_some(modified)
     }
 
-    /// One volume.
-    ///
-    /// # Errors
-    /// When there is none or its record cannot be read.
+    /// Looks up a volume by name.
     pub fn inspect(&self, name: &str) -> Result<Volume, VolumeError> {
         check_name(name)?;
         let read = || -> io::Result<Volume> {
             let volume: Volume = serde_json::from_slice(&fs::read(self.root.join(name).join(RECORD))?)?;
-            // A record without its data is no volume. Other storage is not asked, because it may hang.
+            // A record without its data does not count as a volume. Other storage is not checked, because it may hang.
             if volume.options.is_empty() {
                 fs::metadata(self.root.join(name).join("_data"))?;
             }
             Ok(volume)
         };
-        // The data that a restore has replaced keeps its record under another name.
+        // Data that a restore replaced keeps its old record under a new name.
         read().map(|volume| Volume { name: name.to_owned(), ..volume }).map_err(|source| match source.kind() {
             io::ErrorKind::NotFound => VolumeError::Missing { name: name.to_owned() },
             _ => VolumeError::Disk { what: "read", name: name.to_owned(), source },
         })
     }
 
-    /// Where a volume's data lies.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// A volume's data directory.
     pub fn data(&self, name: &str) -> Result<PathBuf, VolumeError> {
         self.inspect(name).map(|_| self.root.join(name).join("_data"))
     }
@@ -502,12 +430,12 @@ impl Volumes {
     /// The paths of a volume's data and of its record of shipped files. Neither has to exist.
     ///
     /// # Errors
-    /// The name is invalid.
+    /// Fails if the name is invalid.
     pub fn shipped_paths(&self, name: &str) -> Result<(PathBuf, PathBuf), VolumeError> {
         check_name(name).map(|()| (self.root.join(name).join("_data"), self.root.join(name).join(SHIPPED)))
     }
 
-    /// All volumes, by name. One whose record cannot be read is left out.
+    /// All volumes, sorted by name. Those with an unreadable record are skipped.
     #[must_use]
     pub fn list(&self) -> Vec<Volume> {
         let mut all: Vec<Volume> = fs::read_dir(&self.root)
@@ -522,15 +450,15 @@ impl Volumes {
         all
     }
 
-    /// Removes a volume and its data. `users` are the containers that have it.
+    /// Removes a volume and its data. `users` are the containers that use it.
     ///
     /// # Errors
-    /// When there is none, it is in use, or the disk refuses.
+    /// Fails if it is missing or in use, or on an I/O error.
     pub fn remove(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
         self.delete(name, users).map(|()| self.tell(name, VolumeEvent::Removed))
     }
 
-    /// The same, noted in [`Volumes::removed`] before the event.
+    /// Like `remove`, but adds it to [`Volumes::removed`] before emitting the event.
     pub(crate) fn remove_on_purpose(&self, name: &str, users: Vec<String>) -> Result<(), VolumeError> {
         self.delete(name, users)?;
         self.note_removal(name);
@@ -543,7 +471,7 @@ impl Volumes {
         if !users.is_empty() {
             return Err(VolumeError::InUse { name: name.to_owned(), containers: users });
         }
-        // What is mounted there is not the volume's to remove.
+        // Unmount first, so that the backing storage's files are not deleted.
         mounted::unmount(&self.root.join(name).join("_data")).map_err(|source| VolumeError::Disk {
             what: "unmount",
             name: name.to_owned(),
@@ -554,11 +482,11 @@ impl Volumes {
             io::ErrorKind::NotFound => VolumeError::Missing { name: name.to_owned() },
             _ => VolumeError::Disk { what: "remove", name: name.to_owned(), source },
         };
-        // Its name goes first, at once: a volume is never there with a part of its data.
+        // Rename it first, so that a volume is never visible with partial data.
         let aside = tempfile::Builder::new().prefix(GONE).tempdir_in(&self.root).map_err(failed)?;
         fs::rename(self.root.join(name), aside.path()).map_err(failed)?;
         crash_point!("volume.discarded");
-        // Links in the data are removed, not followed.
+        // Symlinks in the data are removed, not followed.
         remove_tree(&aside.keep()).map_err(failed)
     }
 }
@@ -568,7 +496,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_life_of_a_volume() {
+    fn volume_lifecycle() {
         let place = tempfile::tempdir().unwrap();
         let volumes = Volumes::open(&place.path().join("volumes")).unwrap();
         let labels = BTreeMap::from([("a".to_owned(), "b".to_owned())]);

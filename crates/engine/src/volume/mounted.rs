@@ -12,22 +12,22 @@ use nix::mount::{MntFlags, mount, umount2};
 use super::options::MountSource;
 use stack_faults::crash_point;
 
-/// Who has which volume mounted.
+/// Tracks the containers that use each mounted volume.
 #[derive(Debug, Default)]
 pub struct Mounts {
-    /// By volume: containers.
+    /// The containers, by volume.
     users: Mutex<BTreeMap<String, BTreeSet<String>>>,
 }
 
 impl Mounts {
-    /// Mounts a volume at `data` unless it is, for one more container.
+    /// Adds a container as a user, and mounts the volume at `data` if needed.
     pub fn take(&self, volume: &str, container: &str, source: &MountSource, data: &Path) -> io::Result<()> {
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         if !is_mounted(data)? {
             let kind = (!source.kind.is_empty()).then_some(source.kind.as_str());
             let text = (!source.data.is_empty()).then_some(source.data.as_str());
             mount(Some(source.device.as_str()), data, kind, source.flags, text)?;
-            // A bind takes its other flags only when it is there.
+            // A bind mount only takes its other flags on a remount.
             let bind = nix::mount::MsFlags::MS_BIND;
             if source.flags.contains(bind) && source.flags != bind {
                 let none: Option<&str> = None;
@@ -43,7 +43,7 @@ impl Mounts {
         Ok(())
     }
 
-    /// The container has none any more; what nobody has is unmounted. Everything is tried.
+    /// Releases a container's volumes and unmounts the unused ones. Continues past failures.
     pub fn leave(&self, container: &str, data: impl Fn(&str) -> PathBuf) -> Vec<String> {
         let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         let mut failures = Vec::new();
@@ -63,12 +63,12 @@ impl Mounts {
         failures
     }
 
-    /// Unmounts what is mounted below `root` and nobody has: a process before this one may have left it.
+    /// Unmounts unused volumes under `root`, which a previous process may have left.
     pub fn sweep(&self, root: &Path) -> Vec<String> {
         let users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
         let mounted = match mountpoints() {
             Ok(mounted) => mounted,
-            Err(error) => return vec![format!("could not read the mounts of this host: {error}")],
+            Err(error) => return vec![format!("could not read this host's mounts: {error}")],
         };
         let mut failures = Vec::new();
         for point in mounted.iter().rev().filter(|point| point.starts_with(root)) {
@@ -85,7 +85,7 @@ impl Mounts {
     }
 }
 
-/// Unmounts what is there, also where a process of the host still has a file of it open.
+/// Unmounts a path, even if a host process still has files open there.
 pub fn unmount(point: &Path) -> io::Result<()> {
     while is_mounted(point)? {
         let flags = MntFlags::UMOUNT_NOFOLLOW;
@@ -100,14 +100,14 @@ pub fn unmount(point: &Path) -> io::Result<()> {
 pub fn is_mounted(point: &Path) -> io::Result<bool> {
     let point = match point.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-        // What does not answer any more, like a file server that is gone, is mounted all the same.
+        // An unresponsive mount, such as that of a dead file server, still counts as mounted.
         Err(_) => point.to_owned(),
         Ok(point) => point,
     };
     Ok(mountpoints()?.contains(&point))
 }
 
-/// Field 5 of each line of /proc/self/mountinfo (proc(5)), in which blanks are octal.
+/// Field 5 of each line of /proc/self/mountinfo (proc(5)), where whitespace is octal-escaped.
 fn mountpoints() -> io::Result<Vec<PathBuf>> {
     let text = std::fs::read("/proc/thread-self/mountinfo")?;
     let lines = text.split(|byte| *byte == b'\n');
@@ -138,7 +138,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blanks_are_octal() {
+    fn octal_escapes_are_decoded() {
         assert_eq!(unescape(b"/a\\040b\\134c"), PathBuf::from("/a b\\c"));
         assert_eq!(unescape(b"/plain\\9"), PathBuf::from("/plain\\9"));
     }

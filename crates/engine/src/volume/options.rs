@@ -5,54 +5,39 @@ use std::path::Path;
 
 use nix::mount::MsFlags;
 
-/// Why a volume's options cannot be used.
+/// Invalid volume options.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum OptionsError {
-    /// An option that there is not.
     #[error("invalid option: \"{name}\": expected `type`, `device` and `o`")]
-    Unknown {
-        /// Its name.
-        name: String,
-    },
-    /// A limit that directories do not have.
+    Unknown { name: String },
+    /// Plain directories have no size limit.
     #[error(
-        "the option `size` needs a file system with project quotas, which is not supported: use `type=tmpfs` with `o=size=…`, or leave it out"
+        "the option `size` needs a file system with project quotas, which is not supported: use `type=tmpfs` with \
+         `o=size=…`, or remove it"
     )]
     Size,
-    /// Some are missing.
     #[error("missing required option: \"{name}\"")]
-    Missing {
-        /// Its name.
-        name: &'static str,
-    },
-    /// A device that is no path.
-    #[error("the device `{device}` of a bind must be an absolute path")]
-    NotAbsolute {
-        /// The device.
-        device: String,
-    },
-    /// A word of `o` that would act on other mounts.
-    #[error("`{word}` cannot be among a volume's mount options")]
-    Word {
-        /// The word.
-        word: String,
-    },
+    Missing { name: &'static str },
+    #[error("the device `{device}` of a bind mount must be an absolute path")]
+    NotAbsolute { device: String },
+    /// An option in `o` that would affect other mounts.
+    #[error("`{word}` is not allowed in a volume's mount options")]
+    Word { word: String },
 }
 
-/// What is mounted.
+/// The arguments for mounting a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountSource {
-    /// The type of file system; empty for a bind.
+    /// The file system type; empty for a bind mount.
     pub kind: String,
-    /// What it is of.
     pub device: String,
-    /// What the kernel has flags for.
+    /// The options that map to mount flags.
     pub flags: MsFlags,
-    /// The rest, for the file system, with commas between.
+    /// The remaining file-system-specific options, comma-separated.
     pub data: String,
 }
 
-/// What the options mean; `None`: a directory of the host's own.
+/// Parses the options. `None` means a plain host directory.
 pub fn parse(options: &BTreeMap<String, String>) -> Result<Option<MountSource>, OptionsError> {
     for name in options.keys() {
         match name.as_str() {
@@ -118,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn what_docker_takes_is_understood() {
+    fn docker_options_are_parsed() {
         assert_eq!(parsed(&[]), Ok(None));
         let bind = parsed(&[("type", "none"), ("device", "/srv/x"), ("o", "bind,ro")]).unwrap().unwrap();
         assert_eq!((bind.kind.as_str(), bind.device.as_str()), ("", "/srv/x"));
@@ -130,7 +115,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_refused() {
+    fn invalid_options_are_rejected() {
         assert_eq!(parsed(&[("colour", "red")]), Err(OptionsError::Unknown { name: "colour".to_owned() }));
         assert_eq!(parsed(&[("size", "1g")]), Err(OptionsError::Size));
         assert_eq!(parsed(&[("type", "nfs")]), Err(OptionsError::Missing { name: "device" }));

@@ -1,14 +1,14 @@
-//! Pure. The seal of a volume's archive: a last comment with the digest of everything before it. A first comment announces it and
-//! names the volume, so that an archive whose end was replaced by zeros is not taken for one of another program. Tar programs
-//! ignore both.
+//! Pure. The seal of a volume archive: a final comment with the digest of everything before it. An initial comment
+//! announces the seal and names the volume, so that an archive whose end was zeroed is not mistaken for a foreign one.
+//! Tar programs ignore both.
 
 use std::io::{self, Read, Write};
 
 use stack_oci::{Digest, Hasher};
 
-/// Starts the comment.
+/// The prefix of the final comment.
 const COMMENT: &str = "stack volume ";
-/// Starts the first comment. The id of the volume follows.
+/// The prefix of the initial comment, followed by the volume id.
 const ANNOUNCEMENT: &str = "stack sealed volume ";
 /// The length of the seal with the first block of the end marker: a header, a record and a block of zeros.
 const LENGTH: usize = 3 * BLOCK;
@@ -18,7 +18,7 @@ pub(super) fn announcement(id: &str) -> String {
     format!("{ANNOUNCEMENT}{id}")
 }
 
-/// The id of the volume, if the comment is an announcement.
+/// The volume id, if the comment is an announcement.
 pub(super) fn announced(comment: &[u8]) -> Option<String> {
     let id = std::str::from_utf8(comment).ok()?.strip_prefix(ANNOUNCEMENT)?;
     (id.len() == 2 * super::ID_BYTES && id.bytes().all(|byte| byte.is_ascii_hexdigit())).then(|| id.to_owned())
@@ -35,7 +35,7 @@ impl<W> Sealing<W> {
         Self { writer, hasher: Hasher::new() }
     }
 
-    /// The comment that seals everything until now.
+    /// The comment that seals everything written so far.
     pub fn comment(&self) -> String {
         format!("{COMMENT}{}", self.hasher.clone().finish())
     }
@@ -61,18 +61,18 @@ impl<W: Write> Write for Sealing<W> {
 pub(super) struct Unsealing<R> {
     reader: R,
     hasher: Hasher,
-    /// What may be the seal: the last bytes until now.
+    /// The most recent bytes, which may be the seal.
     tail: Vec<u8>,
 }
 
-/// The result of a comparison.
+/// The result of verifying a seal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Seal {
-    /// The content is that of the digest.
+    /// The content matches the digest.
     Whole,
-    /// The archive is of another program, and has no digest.
+    /// A foreign archive without a digest.
     Absent,
-    /// The content is another one.
+    /// The content does not match the digest.
     Broken,
 }
 
@@ -81,7 +81,7 @@ impl<R: Read> Unsealing<R> {
         Self { reader, hasher: Hasher::new(), tail: Vec::new() }
     }
 
-    /// Compares. The first block of the end marker was read last.
+    /// Verifies the seal. Call it right after reading the first block of the end marker.
     pub fn finish(self) -> Seal {
         let Some(said) = said(&self.tail) else { return Seal::Absent };
         if said == self.hasher.finish() { Seal::Whole } else { Seal::Broken }
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_tells_whether_it_is_whole() {
+    fn seal_detects_corruption() {
         let mut writer = TarWriter::new(Sealing::new(Vec::new()));
         let mut plain = TarWriter::new(Vec::new());
         let mut reader = TarReader::new(&b""[..]);

@@ -1,4 +1,4 @@
-//! Disk use of a directory.
+//! Disk usage of a directory.
 
 use std::collections::HashSet;
 use std::fs;
@@ -7,14 +7,14 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::Path;
 use std::time::Instant;
 
-/// Bytes of the files below a directory, as they lie on its disk: each once, however many names it has, and nothing of other
-/// file systems that are mounted there. What vanishes meanwhile is not counted.
+/// The disk usage of a directory tree in bytes. Counts hard links once, and skips other mounted file systems and files
+/// that vanish meanwhile.
 pub fn bytes_below(directory: &Path) -> io::Result<u64> {
-    // Without a deadline it is always counted to the end.
+    // Without a deadline, the count always completes.
     count(directory, None).map(Option::unwrap_or_default)
 }
 
-/// The same. None: it takes longer than until this time.
+/// Like `bytes_below`, but returns `None` if the deadline passes.
 pub fn bytes_below_until(directory: &Path, until: Instant) -> io::Result<Option<u64>> {
     count(directory, Some(until))
 }

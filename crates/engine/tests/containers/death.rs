@@ -1,4 +1,4 @@
-//! What happens to containers when the processes that look after them are killed.
+//! Container behaviour when the engine or a shim is killed.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails, in its helpers too")]
 
@@ -14,7 +14,7 @@ use stack_engine::container::{Attach, ContainerConfig, ContainerId, ContainerSta
 const PLACE: &str = "STACK_TEST_ENGINE_PLACE";
 const GROUP: &str = "STACK_TEST_ENGINE_GROUP";
 
-/// The engine that the tests below kill: this same test program, started anew.
+/// The engine process that the tests below kill: this test binary, re-executed.
 #[test]
 #[ignore = "entry point of a child process"]
 fn engine_to_be_killed() {
@@ -30,7 +30,7 @@ fn engine_to_be_killed() {
                 engine.start(&id).await.unwrap();
             }
         }
-        // Those that go by themselves, and commands of one that stays.
+        // Auto-remove containers, and execs in one that keeps running.
         for (name, line) in [("passing", waiter), ("staying", talker)] {
             let config = ContainerConfig { auto_remove: true, ..shell(line) };
             let id = engine.create(Some(name.parse().unwrap()), config).await.unwrap();
@@ -76,7 +76,7 @@ async fn until(what: &str, condition: impl Fn() -> bool) {
     }
 }
 
-/// Where an engine was that was killed while its containers ran.
+/// Starts an engine, kills it while its containers run, and returns its directory.
 async fn killed_engine(host: &Host) -> PathBuf {
     let place: PathBuf = host.root.join("other");
     std::fs::create_dir(&place).unwrap();
@@ -94,12 +94,12 @@ async fn killed_engine(host: &Host) -> PathBuf {
 }
 
 #[test]
-fn a_killed_engine_leaves_its_containers_running_and_the_next_one_knows_all() {
+fn containers_survive_a_killed_engine_and_are_adopted_by_the_next() {
     with_host("adoption", async |host| {
         let place = killed_engine(&host).await;
         let shims = processes_with(place.to_str().unwrap()).len();
         assert!(shims >= 2, "{shims}");
-        // Some of them end while there is no engine.
+        // Some of them exit while no engine is running.
         let go = |name: &str, file: &str| {
             let shim = processes_with(&format!("{}/run/containers/{name}", place.display()))[0];
             let children = std::fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).unwrap();
@@ -125,7 +125,7 @@ fn a_killed_engine_leaves_its_containers_running_and_the_next_one_knows_all() {
             panic!("{:?}", adopted.inspect(&id("talker")).unwrap().state);
         };
         assert!(Path::new(&format!("/proc/{pid}")).exists());
-        // The end of a command is known, another one goes on, and one that was only made can be started.
+        // One exec has a known exit code, another is still running, and a created one can be started.
         let parsed = |name: &str| exec(name).parse::<ExecId>().unwrap();
         assert_eq!(adopted.exec_wait(&parsed("ended")).await.unwrap(), Some(7));
         let lasting = adopted.exec_inspect(&parsed("lasting")).unwrap();
@@ -133,7 +133,7 @@ fn a_killed_engine_leaves_its_containers_running_and_the_next_one_knows_all() {
         assert!(Path::new(&format!("/proc/{command}")).exists());
         adopted.exec_start(&parsed("unstarted"), None, None).await.unwrap();
         assert_eq!(adopted.exec_wait(&parsed("unstarted")).await.unwrap(), Some(0));
-        // Whoever attaches now gets what is said from now on.
+        // A client that attaches now receives new output.
         let wanted = Attach { output: true, ..Attach::default() };
         let mut attached = adopted.attach(&id("talker"), wanted).await.unwrap();
         assert!(attached.output.next().await.unwrap().unwrap().bytes.starts_with(b"number "));
@@ -155,9 +155,9 @@ fn a_killed_engine_leaves_its_containers_running_and_the_next_one_knows_all() {
     });
 }
 
-/// A shim that is stopped takes connections and says nothing.
+/// A stopped shim accepts connections but never responds.
 #[test]
-fn a_shim_that_does_not_answer_holds_up_nobody_for_long_and_its_container_is_ended() {
+fn unresponsive_shim_times_out_and_its_container_is_killed() {
     with_host("silent", async |host| {
         let place = killed_engine(&host).await;
         let [silent] = processes_with(&format!("{}/run/containers/waiter", place.display()))[..] else {
@@ -171,7 +171,7 @@ fn a_shim_that_does_not_answer_holds_up_nobody_for_long_and_its_container_is_end
         let ContainerState::Exited(status) = adopted.inspect(&id("waiter")).unwrap().state else {
             panic!("{:?}", adopted.inspect(&id("waiter")).unwrap().state);
         };
-        assert!(status.error.as_ref().is_some_and(|text| text.contains("did not answer for 3 s")), "{status:?}");
+        assert!(status.error.as_ref().is_some_and(|text| text.contains("did not respond for 3 s")), "{status:?}");
         until("its shim is gone", || processes_with(&format!("{}/run/containers/waiter", place.display())).is_empty())
             .await;
         assert!(matches!(adopted.inspect(&id("talker")).unwrap().state, ContainerState::Running { .. }));
@@ -184,7 +184,7 @@ fn a_shim_that_does_not_answer_holds_up_nobody_for_long_and_its_container_is_end
 }
 
 #[test]
-fn a_container_whose_record_is_damaged_is_ended_and_its_things_are_kept() {
+fn container_with_a_damaged_record_is_killed_and_its_directory_kept() {
     with_host("damaged", async |host| {
         let place = killed_engine(&host).await;
         let record = place.join("state/containers/talker/record.json");
@@ -198,7 +198,7 @@ fn a_container_whose_record_is_damaged_is_ended_and_its_things_are_kept() {
         .await;
         let warnings = adopted.warnings();
         let warning = warnings.iter().find(|warning| warning.contains("talker")).unwrap();
-        assert!(warning.contains("cannot be understood") && warning.contains("containers-damaged"), "{warning}");
+        assert!(warning.contains("is corrupt") && warning.contains("containers-damaged"), "{warning}");
         let aside: Vec<_> = std::fs::read_dir(place.join("state/containers-damaged")).unwrap().collect();
         let kept = aside.into_iter().next().unwrap().unwrap().path();
         assert_eq!(std::fs::read_to_string(kept.join("record.json")).unwrap(), "{ torn");
@@ -215,7 +215,7 @@ fn a_container_whose_record_is_damaged_is_ended_and_its_things_are_kept() {
 }
 
 #[test]
-fn a_killed_shim_takes_its_container_with_it_and_is_noticed() {
+fn killing_a_shim_kills_its_container_and_is_detected() {
     with_host("shim", async |host| {
         let id = host.start("orphan", shell("echo ready; while :; do sleep 0.05; done")).await;
         host.says(&id, "ready").await;
@@ -232,7 +232,7 @@ fn a_killed_shim_takes_its_container_with_it_and_is_noticed() {
 }
 
 #[test]
-fn a_killed_container_is_noticed_with_its_signal() {
+fn killed_container_reports_its_signal() {
     with_host("container", async |host| {
         let id = host.start("victim", shell("echo ready; while :; do sleep 0.05; done")).await;
         kill(Pid::from_raw(host.pid(&id)), Signal::SIGKILL).unwrap();
@@ -242,7 +242,7 @@ fn a_killed_container_is_noticed_with_its_signal() {
 }
 
 #[test]
-fn an_engine_that_starts_clears_away_what_a_cut_start_left() {
+fn engine_cleans_up_after_an_interrupted_start() {
     with_host("cut", async |host| {
         let place = host.root.join("other");
         std::fs::create_dir(&place).unwrap();
@@ -252,7 +252,7 @@ fn an_engine_that_starts_clears_away_what_a_cut_start_left() {
         engine.start(&id).await.unwrap();
         assert_eq!(engine.wait(&id).await.unwrap().code, 0);
         let record = place.join("state/containers/cut/record.json");
-        // As if the engine had died right after it wrote what it intended.
+        // Simulate an engine that died right after saving its intent.
         until("the end is recorded", || std::fs::read_to_string(&record).unwrap().contains("\"Exited\"")).await;
         let mut document: serde_json::Value = serde_json::from_slice(&std::fs::read(&record).unwrap()).unwrap();
         drop(engine);
@@ -260,7 +260,7 @@ fn an_engine_that_starts_clears_away_what_a_cut_start_left() {
         document["starts"] = 9.into();
         std::fs::write(&record, serde_json::to_vec(&document).unwrap()).unwrap();
         std::fs::create_dir_all(place.join("run/containers/cut/root")).unwrap();
-        // Without its record at all.
+        // A container directory without a record.
         std::fs::create_dir(place.join("state/containers/half")).unwrap();
         let mut again = None;
         let deadline = tokio::time::Instant::now() + PATIENCE;

@@ -1,4 +1,4 @@
-//! Devices by name: what descriptions on a host say, as containers find it.
+//! CDI devices, as seen from inside containers.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -21,7 +21,7 @@ fn with_devices(line: &str, names: &[&str]) -> ContainerConfig {
     }
 }
 
-/// What the kernel wants of a reader beside the device.
+/// Adds the capability that the kernel requires, in addition to the device, to read its log.
 fn may_read_the_log(config: ContainerConfig) -> ContainerConfig {
     ContainerConfig { cap_add: vec!["SYSLOG".to_owned()], ..config }
 }
@@ -53,7 +53,7 @@ devices:
 }
 
 #[test]
-fn a_container_gets_what_the_description_of_its_device_says() {
+fn container_gets_the_edits_of_its_cdi_device() {
     with_host("cdi", async |host| {
         let lib = host.root.join("vendor-lib");
         fs::create_dir(&lib).unwrap();
@@ -79,7 +79,7 @@ fn a_container_gets_what_the_description_of_its_device_says() {
 }
 
 #[test]
-fn a_device_that_is_not_there_is_told_with_its_reason() {
+fn missing_device_is_reported_with_its_reason() {
     with_host("cdi-not", async |host| {
         describe(&host, "etc", "vendor.yaml", &description(Path::new("/")));
         describe(&host, "run", "bad.json", "{\"cdiVersion\": \"0.7.0\", \"colour\": 1}");
@@ -98,7 +98,7 @@ fn a_device_that_is_not_there_is_told_with_its_reason() {
             told.contains("cdi/etc/vendor.yaml: vendor.com/device=gone: deviceNodes `/dev/stack-test-absent`: "),
             "{told}"
         );
-        // A description of another directory goes before, and is read when it is needed.
+        // A spec in another directory takes precedence, and is read on demand.
         let other = "{\"cdiVersion\": \"0.5.0\", \"kind\": \"vendor.com/device\", \"devices\": [\
             {\"name\": \"gone\", \"containerEdits\": {\"env\": [\"WHICH=other\"]}}]}";
         describe(&host, "run", "other.json", other);
@@ -107,7 +107,7 @@ fn a_device_that_is_not_there_is_told_with_its_reason() {
     });
 }
 
-/// As vendors' programs do: the document in the bundle says where the container's root is.
+/// Like vendor hooks, this finds the container's root through the bundle's `config.json`.
 const HOOK: &str = r#"
 state=$(cat)
 bundle=${state#*'"bundle":"'}
@@ -148,8 +148,8 @@ fn hooks_change_the_container_before_its_program_runs() {
         assert!(lines.contains(&"kept"), "the root is read-only after the hooks alone: {output}");
 
         for (name, told) in [
-            ("fails", "run the hook /bin/sh of a device: it ended with exit status: 3: it has no card"),
-            ("hangs", "run the hook /bin/sh of a device: it did not end within 1 s, and was killed"),
+            ("fails", "run the device hook /bin/sh: it exited with exit status: 3: it has no card"),
+            ("hangs", "run the device hook /bin/sh: it timed out after 1 s and was killed"),
         ] {
             let id = host.engine.create(None, with_devices("true", &[name])).await.unwrap();
             let refusal = host.engine.start(&id).await.unwrap_err().full_text();

@@ -1,4 +1,4 @@
-//! The known ways out of a container, each tried by a hostile one.
+//! Known container escapes, each attempted by a hostile container.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails, in its helpers too")]
 
@@ -30,22 +30,22 @@ fn text(bytes: &[u8]) -> String {
 
 const IDLE: &str = "echo ready; while :; do sleep 0.05; done";
 
-/// CVE-2019-5736: the program that enters a container is overwritten through /proc/PID/exe.
+/// CVE-2019-5736: overwriting the runtime binary through /proc/PID/exe.
 #[test]
-fn the_program_that_enters_cannot_be_overwritten() {
+fn runtime_binary_cannot_be_overwritten() {
     with_host("escape-exe", async |host| {
         let upper = host.root.join("layers/upper");
         fs::write(upper.join("itself"), "#!/proc/self/exe\n").unwrap();
         fs::set_permissions(upper.join("itself"), fs::Permissions::from_mode(0o755)).unwrap();
-        // Whatever is not busybox in its process table is a program of the host's.
+        // Any process that is not busybox is a host binary.
         let line = "echo ready; while ! test -e /stop; do for p in /proc/[0-9]*; do \
             case $(readlink $p/exe 2>/dev/null) in /bin/busybox) ;; *) echo saw; \
             (exec 3>>$p/exe) 2>/dev/null && echo OPENED; (: > $p/exe) 2>/dev/null && echo TRUNCATED;; esac; done; done; echo stopped";
-        // Process 1 is one, too.
+        // With init, pid 1 is a host binary too.
         let id = host.start("evil", ContainerConfig { init: true, ..shell(line) }).await;
         host.says(&id, "ready").await;
         for _ in 0..40 {
-            // The interpreter is the program itself: it then runs as a program of the container's, which is no harm.
+            // The interpreter is the binary itself. It then runs as a container process, which is harmless.
             let outcome = host.engine.exec(&id, command(&["/itself"])).await;
             assert!(!matches!(&outcome, Ok(outcome) if outcome.code == Some(0)), "{outcome:?}");
             assert_eq!(exec(&host, &id, "echo fine").await.stdout, b"fine\n");
@@ -55,15 +55,15 @@ fn the_program_that_enters_cannot_be_overwritten() {
         let output = host.output(&id).await;
         assert!(output.contains("saw"), "nothing was tried: {output}");
         assert!(!output.contains("OPENED") && !output.contains("TRUNCATED"), "{output}");
-        // The next container and its execs are run by a whole program.
+        // The binary is still intact for the next container and its execs.
         let next = host.start("next", shell(IDLE)).await;
         assert_eq!(exec(&host, &next, "echo fine").await.stdout, b"fine\n");
     });
 }
 
-/// CVE-2024-21626: a working directory through a descriptor that leaked from the host.
+/// CVE-2024-21626: a working directory reached through a file descriptor that leaked from the host.
 #[test]
-fn no_descriptor_leads_out_of_the_container() {
+fn no_file_descriptor_leaks_into_the_container() {
     with_host("escape-descriptors", async |host| {
         let line = "ls /proc/self/fd | wc -l; for d in /proc/self/fd/*; do readlink $d; done";
         let (_, output) = host.run("look", shell(line)).await;
@@ -92,7 +92,7 @@ fn no_descriptor_leads_out_of_the_container() {
     });
 }
 
-/// A set-user-ID program of the image.
+/// A setuid program in the image.
 #[test]
 fn a_setuid_program_gains_nothing_with_no_new_privileges() {
     with_host("escape-setuid", async |host| {
@@ -117,9 +117,9 @@ fn a_setuid_program_gains_nothing_with_no_new_privileges() {
     });
 }
 
-/// The processes of others: of other containers, and of the host where they can be seen.
+/// Processes of other containers, and of the host if they are visible.
 #[test]
-fn the_processes_of_others_cannot_be_reached() {
+fn other_processes_are_inaccessible() {
     with_host("escape-processes", async |host| {
         let victim =
             ContainerConfig { environment: [("SECRET".to_owned(), "hunter2".to_owned())].into(), ..shell(IDLE) };
@@ -127,7 +127,7 @@ fn the_processes_of_others_cannot_be_reached() {
         host.says(&victim, "ready").await;
         let (_, output) = host.run("blind", shell("ls -d /proc/[0-9]*; cat /proc/*/environ | grep -c hunter2")).await;
         assert!(output.ends_with("0\n") && !output.contains(&format!("/proc/{}", host.pid(&victim))), "{output}");
-        // It sees the host's processes, and is root: their memory, root and descriptors are still theirs alone.
+        // It sees the host's processes and is root, but still cannot access their memory, root or file descriptors.
         let mine = std::process::id();
         let shim = crate::support::processes_with("containers/victim")[0];
         let line = format!(
@@ -141,13 +141,13 @@ fn the_processes_of_others_cannot_be_reached() {
     });
 }
 
-/// Keys of whoever started the engine.
+/// The keyring of the process that started the engine.
 #[test]
-fn the_keys_of_the_host_are_not_the_containers() {
+fn host_keys_are_not_shared_with_containers() {
     with_host("escape-keys", async |host| {
         let name = format!("stack-test-{}", std::process::id());
         let description = std::ffi::CString::new(name.clone()).unwrap();
-        // SAFETY: both strings and the payload live for the call; the session keyring is this thread's.
+        // SAFETY: both strings and the payload outlive the call; the session keyring is this thread's.
         let key = unsafe {
             libc::syscall(
                 libc::SYS_keyctl,
@@ -164,8 +164,7 @@ fn the_keys_of_the_host_are_not_the_containers() {
             )
         };
         assert!(key > 0, "{}", std::io::Error::last_os_error());
-        // For possessors alone: who sees it has it.
-        // SAFETY: numbers only.
+        // Possessor-only permissions, so seeing the key implies possessing it. SAFETY: no pointers.
         let set = unsafe { libc::syscall(libc::SYS_keyctl, 5, key, 0x3f00_0000) };
         assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
         let own = fs::read_to_string("/proc/thread-self/../../keys").unwrap_or_default();
@@ -179,14 +178,14 @@ fn the_keys_of_the_host_are_not_the_containers() {
         assert!(output.starts_with("0\n"), "{output}");
         let (_, output) = host.run("usual", shell("wc -c < /proc/keys")).await;
         assert_eq!(output, "0\n", "it is masked");
-        // SAFETY: numbers only.
+        // SAFETY: no pointers.
         unsafe { libc::syscall(libc::SYS_keyctl, 3, key) };
     });
 }
 
-/// CVE-2021-30465 and its kin: a volume's content is exchanged for links while another container mounts below it.
+/// CVE-2021-30465 and similar: a volume's directories are swapped for symlinks while another container mounts under it.
 #[test]
-fn a_mount_target_that_is_exchanged_stays_in_the_container() {
+fn swapped_mount_target_stays_in_the_container() {
     with_host("escape-race", async |host| {
         let marker = format!("stack-escape-{}", std::process::id());
         let volume = ContainerMount {
@@ -212,7 +211,7 @@ fn a_mount_target_that_is_exchanged_stays_in_the_container() {
                 ..shell("wc -c < /proc/keys; echo x 2>/dev/null > /proc/sys/kernel/hostname || echo protected")
             };
             let id = host.create(&format!("victim-{round}"), config).await;
-            // Whether the place can be made is a matter of luck; where it is made is not.
+            // The start may or may not win the race, but the mountpoint must never be created outside.
             if host.engine.start(&id).await.is_ok() {
                 started += 1;
                 host.wait(&id).await;
@@ -231,10 +230,9 @@ fn a_mount_target_that_is_exchanged_stays_in_the_container() {
     });
 }
 
-/// CVE-2025-31133, CVE-2025-52565, CVE-2025-52881: an image that puts something in the way of /dev/null, /dev/console and
-/// /proc.
+/// CVE-2025-31133, CVE-2025-52565, CVE-2025-52881: an image that replaces /dev/null, /dev/console or /proc.
 #[test]
-fn an_image_cannot_stand_in_for_what_masks_it() {
+fn image_cannot_replace_the_files_used_for_masking() {
     with_host("escape-masks", async |host| {
         let upper = host.root.join("layers/upper");
         fs::create_dir_all(upper.join("dev")).unwrap();
@@ -257,14 +255,14 @@ fn an_image_cannot_stand_in_for_what_masks_it() {
             let id: ContainerId = "stand-in".parse().unwrap();
             let error = host.engine.create(Some(id), config).await.unwrap_err();
             let source = std::error::Error::source(&error).unwrap().to_string();
-            assert!(source.contains("its own"), "{source}");
+            assert!(source.contains("must not be replaced"), "{source}");
         }
     });
 }
 
-/// Control groups and devices: the notification on release, and a disk of the host's.
+/// Cgroups and devices: `notify_on_release`, and a host disk.
 #[test]
-fn control_groups_and_devices_of_the_host_stay_the_hosts() {
+fn host_cgroups_and_devices_are_inaccessible() {
     with_host("escape-groups", async |host| {
         let line = "for f in $(find /sys/fs/cgroup -name release_agent -o -name notify_on_release -o -name cgroup.procs 2>/dev/null); do \
             (echo /x > $f) 2>/dev/null && echo WROTE $f; done; \

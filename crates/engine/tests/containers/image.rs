@@ -1,4 +1,4 @@
-//! Containers from images of the real store: imported, snapshotted, run, adopted by the next engine.
+//! Containers from the real image store: import, snapshot, run, and adoption by the next engine.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails, in its helpers too")]
 
@@ -76,7 +76,7 @@ fn an_imported_image_runs_with_its_own_settings() {
 }
 
 #[test]
-fn files_of_an_image_behave_like_those_of_one_file_system() {
+fn image_layers_behave_like_one_file_system() {
     with_host("image-files", async |host| {
         let settings = EngineConfig {
             containers: config(&host.root.join("real"), &host.cgroup),
@@ -97,7 +97,7 @@ fn files_of_an_image_behave_like_those_of_one_file_system() {
         assert!(u32::try_from(file.ino()).is_ok(), "32-bit programs fail with inode {}", file.ino());
         assert_eq!((file.dev(), null.rdev()), (directory.dev(), libc::makedev(1, 3)));
 
-        // A directory that is made anew is opaque.
+        // A recreated directory is opaque.
         fs::remove_dir_all(at("opt")).unwrap();
         fs::create_dir(at("opt")).unwrap();
         let (sender, changes) = std::sync::mpsc::channel();

@@ -1,4 +1,4 @@
-//! What a program finds in its container: working directory, mounts, names and cgroups, as in Docker.
+//! A container's view of its working directory, mounts, names and cgroups, as in Docker.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -92,7 +92,7 @@ fn mounts_and_devices_are_visible_and_the_same_at_each_start() {
 }
 
 #[test]
-fn generated_files_lie_above_a_volume_on_etc() {
+fn generated_files_are_mounted_over_a_volume_on_etc() {
     with_host("inside-etc", async |host| {
         let config = ContainerConfig {
             mounts: vec![ContainerMount { read_only: true, ..volume("/etc", None) }],
@@ -107,7 +107,7 @@ fn generated_files_lie_above_a_volume_on_etc() {
 }
 
 #[test]
-fn systemd_has_its_cgroup_and_processors_can_be_chosen_later() {
+fn systemd_has_its_cgroup_and_a_cpuset_can_be_set_later() {
     with_host("inside-cgroups", async |host| {
         let id = host.start("one", shell("sleep 999")).await;
         let line = "cd /sys/fs/cgroup; [ -e cgroup.controllers ] || grep -x 1 systemd/tasks || mkdir systemd";
@@ -124,7 +124,7 @@ struct Mounted(PathBuf);
 
 impl Drop for Mounted {
     fn drop(&mut self) {
-        // `with_host` reports a mount that stays.
+        // `with_host` reports leaked mounts.
         let _ = umount2(&self.0, MntFlags::MNT_DETACH);
     }
 }

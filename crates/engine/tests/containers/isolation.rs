@@ -1,4 +1,4 @@
-//! What a container can see, use and do, as it finds out itself.
+//! What a container can see, use and do, checked from inside.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -94,7 +94,7 @@ fn users_limits_and_settings() {
 }
 
 #[test]
-fn limits_of_memory_processes_and_processors() {
+fn memory_pid_and_cpu_limits() {
     with_host("limits", async |host| {
         let resources = Resources {
             memory_bytes: Some(16 << 20),
@@ -104,7 +104,7 @@ fn limits_of_memory_processes_and_processors() {
         };
         let hungry = ContainerConfig {
             resources: resources.clone(),
-            // Memory that is written cannot be taken back.
+            // Dirty tmpfs pages cannot be reclaimed.
             ..shell("head -c 100000000 /dev/zero > /dev/shm/full; tail /dev/zero; echo survived")
         };
         let id = host.start("hungry", ContainerConfig { shm_size: Some(1 << 30), ..hungry }).await;
@@ -122,7 +122,7 @@ fn limits_of_memory_processes_and_processors() {
 }
 
 #[test]
-fn volumes_are_filled_once_and_outlive_the_container() {
+fn volumes_are_populated_once_and_outlive_the_container() {
     with_host("volumes", async |host| {
         let with_volume = |line: &str| ContainerConfig {
             mounts: vec![
@@ -170,12 +170,12 @@ fn volumes_are_filled_once_and_outlive_the_container() {
 }
 
 #[test]
-fn a_mount_target_that_is_a_link_stays_in_the_container() {
+fn symlinked_mount_target_stays_in_the_container() {
     with_host("links", async |host| {
         let outside = host.root.join("outside");
         std::fs::create_dir(&outside).unwrap();
         let upper = host.root.join("layers/upper");
-        // The same path in the container: that is where the link leads there.
+        // Inside the container, the symlink resolves to this same path.
         std::fs::create_dir_all(upper.join(outside.strip_prefix("/").unwrap())).unwrap();
         std::os::unix::fs::symlink(&outside, upper.join("link")).unwrap();
         std::os::unix::fs::symlink("../../../../../..", upper.join("climb")).unwrap();
@@ -189,19 +189,19 @@ fn a_mount_target_that_is_a_link_stays_in_the_container() {
         let (code, _) = host.run("links", config).await;
         assert_eq!(code, 0);
         assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 0);
-        // A /proc that leads elsewhere would take the masks with it.
+        // A symlinked /proc would redirect the masks.
         std::fs::remove_dir(host.root.join("layers/base/proc")).unwrap();
         std::os::unix::fs::symlink("/tmp", upper.join("proc")).unwrap();
         let id = host.create("proc", shell("true")).await;
         let error = host.engine.start(&id).await.unwrap_err();
-        assert!(error.full_text().contains("symbolic link"), "{}", error.full_text());
+        assert!(error.full_text().contains("has a symlink"), "{}", error.full_text());
     });
 }
 
 #[test]
-fn the_shims_program_cannot_be_overwritten() {
+fn shim_binary_cannot_be_overwritten() {
     with_host("overwrite", async |host| {
-        // With init, process 1 is the shim's program: root in the container tries to write to it.
+        // With init, pid 1 is the shim binary. Root in the container tries to write to it.
         let line = "exec 3>/proc/1/exe && echo opened; echo done";
         let (_, output) = host.run("evil", ContainerConfig { init: true, ..shell(line) }).await;
         assert!(!output.contains("opened"), "{output}");
@@ -209,7 +209,7 @@ fn the_shims_program_cannot_be_overwritten() {
 }
 
 #[test]
-fn init_reaps_orphans_and_passes_signals_on() {
+fn init_reaps_orphans_and_forwards_signals() {
     with_host("init", async |host| {
         let line = "(sleep 0.01 & sleep 0.01 &) ; trap 'exit 4' TERM; echo ready as $$; while :; do sleep 0.02; done";
         let id = host.start("init", ContainerConfig { init: true, ..shell(line) }).await;
@@ -223,7 +223,7 @@ fn init_reaps_orphans_and_passes_signals_on() {
         while host.engine.exec(&id, zombies.clone()).await.unwrap().stdout != b"0\n" {
             assert!(tokio::time::Instant::now() < deadline);
         }
-        // Nothing of the host is in its command line.
+        // Its command line reveals nothing about the host.
         let line = ExecCommand {
             arguments: ["cat", "/proc/1/cmdline"].map(str::to_owned).to_vec(),
             output_limit: 1000,
@@ -243,7 +243,7 @@ fn init_reaps_orphans_and_passes_signals_on() {
 }
 
 #[test]
-fn a_terminal() {
+fn terminal_is_allocated() {
     with_host("terminal", async |host| {
         let (code, output) = host
             .run(
@@ -256,7 +256,7 @@ fn a_terminal() {
 }
 
 #[test]
-fn exec_has_the_containers_confines_and_its_own_end() {
+fn exec_shares_the_confinement_but_exits_independently() {
     with_host("exec", async |host| {
         let id = host.start("main", shell("echo ready; while :; do sleep 0.05; done")).await;
         host.says(&id, "ready").await;
@@ -290,7 +290,7 @@ fn exec_has_the_containers_confines_and_its_own_end() {
             assert!(tokio::time::Instant::now() < deadline, "the command outlives its timeout");
         }
         let absent = ExecCommand { arguments: vec!["absent".to_owned()], ..ExecCommand::default() };
-        assert!(host.engine.exec(&id, absent).await.unwrap_err().to_string().contains("could not be run"));
+        assert!(host.engine.exec(&id, absent).await.unwrap_err().to_string().contains("could not run the command"));
     });
 }
 
@@ -330,7 +330,7 @@ fn health_follows_the_probe() {
 }
 
 #[test]
-fn the_hosts_namespaces_where_asked_for_and_networks() {
+fn host_namespaces_on_request_and_networks() {
     with_host("namespaces", async |host| {
         let config = ContainerConfig {
             pid_mode: NamespaceMode::Host,

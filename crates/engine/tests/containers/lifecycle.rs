@@ -1,4 +1,4 @@
-//! Containers on this host, as root: their whole life, with the real shim.
+//! The container lifecycle with the real shim, as root.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -28,7 +28,7 @@ fn output_exit_code_and_removal() {
 }
 
 #[test]
-fn events_come_in_the_order_of_their_causes() {
+fn events_are_in_causal_order() {
     with_host("order", async |host| {
         let mut events = host.engine.events().listen();
         let mut seen = BTreeMap::new();
@@ -67,7 +67,7 @@ fn events_come_in_the_order_of_their_causes() {
 }
 
 #[test]
-fn stop_asks_first_and_kills_then() {
+fn stop_signals_first_and_then_kills() {
     with_host("stop", async |host| {
         let polite = host.start("polite", shell("trap 'exit 3' TERM; echo ready; while :; do sleep 0.05; done")).await;
         host.says(&polite, "ready").await;
@@ -90,7 +90,7 @@ fn stop_asks_first_and_kills_then() {
 }
 
 #[test]
-fn what_cannot_be_run_says_why() {
+fn start_failures_report_their_reason() {
     with_host("refusals", async |host| {
         let command = |words: &[&str]| ContainerConfig {
             command: Some(words.iter().map(|word| (*word).to_owned()).collect()),
@@ -180,7 +180,7 @@ fn logs_are_rotated() {
 }
 
 #[test]
-fn containers_end_with_their_host_in_order_and_no_policy_takes_that_for_a_stop() {
+fn host_shutdown_stops_containers_gracefully_and_is_not_a_manual_stop() {
     with_host("host-end", async |host| {
         let polite = ContainerConfig {
             restart: RestartPolicy::Always,
@@ -197,7 +197,7 @@ fn containers_end_with_their_host_in_order_and_no_policy_takes_that_for_a_stop()
             assert!(matches!(&state, ContainerState::Exited(status) if status.code == code), "{state:?}");
         }
         host.says(&polite, "bye").await;
-        // It is started again with the next boot, as nobody has stopped it, and not before.
+        // It was not stopped manually, so it restarts at the next boot, but not before.
         assert!(!host.engine.inspect(&polite).unwrap().restarting);
         let record = std::fs::read(host.root.join("state/containers/polite/record.json")).unwrap();
         let record: serde_json::Value = serde_json::from_slice(&record).unwrap();

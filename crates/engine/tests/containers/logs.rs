@@ -1,4 +1,4 @@
-//! Logs of containers on this host, as root: files that are compressed, and drivers that send to real sockets.
+//! Container logs, as root: compressed files, and drivers that send to real sockets.
 
 use std::io::{BufRead as _, BufReader, Read as _};
 use std::os::unix::net::UnixListener;
@@ -17,7 +17,7 @@ fn logging(line: &str, driver: &str, options: &[(&str, &str)]) -> ContainerConfi
 }
 
 #[test]
-fn full_files_are_compressed_and_read_as_before() {
+fn rotated_files_are_compressed_and_stay_readable() {
     with_host("compression", async |host| {
         let line = "i=0; while [ $i -lt 3000 ]; do echo number $i; i=$((i+1)); done; touch /data/said; sleep 1000";
         let options = [("max-size", "20k"), ("max-file", "20")];
@@ -44,14 +44,14 @@ fn full_files_are_compressed_and_read_as_before() {
 }
 
 #[test]
-fn a_container_that_does_not_wait_for_its_log_loses_nothing_while_the_disk_is_fast() {
+fn non_blocking_log_loses_nothing_while_the_disk_is_fast() {
     with_host("non-blocking", async |host| {
         let line = "i=0; while [ $i -lt 2000 ]; do echo number $i; i=$((i+1)); done; printf end";
         let options = [("mode", "non-blocking"), ("max-buffer-size", "8m")];
         let (code, output) = host.run("talker", logging(line, "json-file", &options)).await;
         let expected: String = (0..2000).map(|number| format!("number {number}\n")).collect();
         assert_eq!((code, output), (0, expected + "end"));
-        // In another container's pid namespace no thread can be made, unless the shim has left it.
+        // The shim can only create threads after leaving the other container's pid namespace.
         let first = host.start("first", shell("sleep 1000")).await;
         let mut config = logging("echo said", "local", &options);
         config.pid_mode = stack_engine::container::NamespaceMode::Container(first);
@@ -60,7 +60,7 @@ fn a_container_that_does_not_wait_for_its_log_loses_nothing_while_the_disk_is_fa
 }
 
 #[test]
-fn a_log_is_sent_across_the_end_of_the_engine_and_of_the_container() {
+fn log_forwarding_survives_engine_restart_and_container_exit() {
     with_host("sending", async |host| {
         let place = host.root.join("other");
         std::fs::create_dir(&place).unwrap();
@@ -71,7 +71,7 @@ fn a_log_is_sent_across_the_end_of_the_engine_and_of_the_container() {
         let options = [("syslog-address", url.as_str()), ("tag", "{{.Name}}")];
         let id: ContainerId = "talker".parse().unwrap();
         let (settings, wanted, name) = (config(&place, &host.cgroup), logging(line, "syslog", &options), id.clone());
-        // An engine that ends as if it were killed: with its runtime.
+        // Drop the engine with its runtime, as if it were killed.
         let (at, made) = (place.clone(), settings.clone());
         let first = tokio::task::spawn_blocking(move || {
             let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().worker_threads(2).build().unwrap();
@@ -82,7 +82,7 @@ fn a_log_is_sent_across_the_end_of_the_engine_and_of_the_container() {
             });
             let (stream, _) = listener.accept().unwrap();
             let mut line = String::new();
-            // It is held: whoever closes it at once may not have read it.
+            // Keep the connection open: after an immediate close, the sender cannot assume that the data was read.
             let mut stream = BufReader::new(stream);
             stream.read_line(&mut line).unwrap();
             assert!(line.starts_with("<30>") && line.ends_with(": one\n") && line.contains(" talker["), "{line}");
@@ -96,7 +96,7 @@ fn a_log_is_sent_across_the_end_of_the_engine_and_of_the_container() {
             listener
         });
         let listener = first.await.unwrap();
-        // It goes on and ends while there is no engine and nobody listens.
+        // The container continues and exits while there is no engine and no listener.
         let shim = crate::support::processes_with(&format!("{}/run/containers/talker", place.display()))[0];
         let children = std::fs::read_to_string(format!("/proc/{shim}/task/{shim}/children")).unwrap();
         drop(listener);
@@ -115,14 +115,17 @@ fn a_log_is_sent_across_the_end_of_the_engine_and_of_the_container() {
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         let warning = engine.warnings().remove(0);
-        assert!(warning.starts_with(&format!("container talker: the log is not sent: dial {url}: ")), "{warning}");
+        assert!(
+            warning.starts_with(&format!("container talker: log forwarding is failing: dial {url}: ")),
+            "{warning}"
+        );
         assert_eq!(engine.inspect(&id).unwrap().notes.len(), 1);
-        // Who starts it by hand is told; its policy or the cluster would start it.
+        // A manual start reports the error; its policy or the cluster would start it anyway.
         let refused = engine.reach_log_endpoint(&id).await.unwrap_err();
         assert!(matches!(refused, StartError::Logging { .. }));
         let text = refused.full_text();
         assert!(text.starts_with("failed to initialize logging driver: dial unix://"), "{text}");
-        // It is removed, and still the end of its log comes.
+        // The end of its log still arrives after it is removed.
         engine.remove(&id, RemoveOptions::default()).await.unwrap();
         let listener = UnixListener::bind(&path).unwrap();
         let text = tokio::task::spawn_blocking(move || {
@@ -137,7 +140,7 @@ fn a_log_is_sent_across_the_end_of_the_engine_and_of_the_container() {
 }
 
 #[test]
-fn a_log_that_is_kept_for_sending_alone_is_not_read() {
+fn log_reserved_for_forwarding_is_not_readable() {
     with_host("sending-alone", async |host| {
         let options = [("gelf-address", "udp://127.0.0.1:1"), ("cache-disabled", "true"), ("labels", "team")];
         let mut config = logging("echo said", "gelf", &options);
@@ -148,7 +151,7 @@ fn a_log_that_is_kept_for_sending_alone_is_not_read() {
         let text = records[0].as_ref().unwrap_err().to_string();
         assert!(records.len() == 1 && text.contains("cache-disabled"), "{text}");
         assert_eq!(host.engine.log_details(&id), [("team".to_owned(), "blue".to_owned())].into());
-        // Nobody has to be there for datagrams.
+        // Datagrams need no listener.
         host.engine.reach_log_endpoint(&id).await.unwrap();
     });
 }

@@ -1,4 +1,4 @@
-//! Containers on the real kernel, as root. One program, so that it is linked once.
+//! Container tests on the real kernel, as root. A single binary, so that it is linked once.
 
 mod death;
 mod devices;

@@ -1,4 +1,4 @@
-//! Containers that another runtime makes: runc, as Debian has it.
+//! Containers run by an external runtime: Debian's runc.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ fn command(line: &str) -> ExecCommand {
 }
 
 #[test]
-fn a_container_lives_as_one_of_our_own() {
+fn runc_container_behaves_like_a_native_one() {
     with_host("runtimes-life", async |host| {
         let line = "echo out; echo err >&2; cat /layer; id -u; id -G; echo $HOME $A; ulimit -n; pwd; cat /etc/hostname; \
                     grep -E 'NoNewPrivs|Seccomp:' /proc/self/status; cat /data/*; touch /x 2>&1; exit 7";
@@ -49,7 +49,7 @@ fn a_container_lives_as_one_of_our_own() {
         }
         assert!(!output.contains("\n0\n"), "it is not root: {output}");
 
-        // Signals, further processes, limits that are in force, and its end.
+        // Signals, execs, enforced limits, and exit.
         let line = "trap 'exit 3' TERM; echo ready; while :; do sleep 0.05; done";
         let limited = ContainerConfig {
             resources: Resources { memory_bytes: Some(64 << 20), pids: Some(20), ..Resources::default() },
@@ -129,7 +129,7 @@ fn networks_and_names() {
 }
 
 #[test]
-fn what_a_runtime_cannot_do_is_said() {
+fn unsupported_runtime_features_are_reported() {
     with_host("runtimes-refusals", async |host| {
         let id = "unknown".parse().unwrap();
         let error = host

@@ -1,5 +1,5 @@
-//! Containers with a user namespace: root in them is nobody in particular on the host, and what they write belongs on the
-//! disk to whom it belongs in them.
+//! Containers with a user namespace: their root is unprivileged on the host, and their files have the same owner on
+//! disk as in the container.
 
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails, in its helpers too")]
 
@@ -14,10 +14,10 @@ use stack_engine::container::{
 };
 use stack_engine::{ContainersConfig, Engine, RemoveOptions};
 
-/// Root of these containers on the host.
+/// The host id of these containers' root user.
 const FIRST: u32 = 1_000_000;
 
-/// A container that runs a line of shell in a user namespace.
+/// A container that runs a shell command in a user namespace.
 fn private(line: &str) -> ContainerConfig {
     ContainerConfig { user_namespace: UserNamespaceMode::Private, ..shell(line) }
 }
@@ -66,7 +66,7 @@ fn owner(path: &Path) -> (u32, u32) {
     (found.uid(), found.gid())
 }
 
-/// A field of /proc/PID/status, with single blanks.
+/// A field of /proc/PID/status, with whitespace collapsed.
 fn status(pid: i32, name: &str) -> String {
     let text = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(':')).unwrap();
@@ -74,7 +74,7 @@ fn status(pid: i32, name: &str) -> String {
 }
 
 #[test]
-fn root_of_a_container_is_nobody_on_the_host_and_its_files_stay_plain() {
+fn container_root_is_unprivileged_on_the_host_and_file_owners_are_unshifted() {
     with_host("users-root", async |host| {
         let base = host.root.join("layers/base");
         let before = owner(&base.join("data/seed"));
@@ -100,7 +100,7 @@ fn root_of_a_container_is_nobody_on_the_host_and_its_files_stay_plain() {
             assert!(line.starts_with("0:0 "), "{output}");
         }
         assert!(lines.contains(&"words"), "{output}");
-        // On the disk.
+        // Check the owners on disk.
         let upper = host.root.join("snapshots/root/upper");
         assert_eq!((owner(&upper.join("made")), owner(&upper.join("data/new"))), ((0, 0), (0, 0)));
         assert_eq!(owner(&upper.join("data/seed")), (33, before.1));
@@ -109,7 +109,7 @@ fn root_of_a_container_is_nobody_on_the_host_and_its_files_stay_plain() {
         let volume = host.config.root.join("volumes/kept");
         let made = find(&volume, "made");
         assert_eq!(owner(&made), (33, 44));
-        // Another start with it, and one without.
+        // Start again with a user namespace, and once without.
         let (code, output) = host
             .run("plain", {
                 let mut config = shell("stat -c '%u:%g' /volume/made; touch /volume/plain");
@@ -140,7 +140,7 @@ fn root_of_a_container_is_nobody_on_the_host_and_its_files_stay_plain() {
     });
 }
 
-/// A file below a directory, by its name.
+/// Finds a file by name under a directory.
 fn find(directory: &Path, name: &str) -> std::path::PathBuf {
     let mut directories = vec![directory.to_owned()];
     while let Some(directory) = directories.pop() {
@@ -157,7 +157,7 @@ fn find(directory: &Path, name: &str) -> std::path::PathBuf {
 }
 
 #[test]
-fn what_is_the_hosts_stays_the_hosts() {
+fn host_resources_stay_inaccessible() {
     with_host("users-escape", async |host| {
         let secret = host.root.join("secret");
         fs::write(&secret, "of the host").unwrap();
@@ -225,7 +225,7 @@ fn what_is_the_hosts_stays_the_hosts() {
 fn users_of_the_image_setuid_programs_memory_and_terminals() {
     with_host("users-image", async |host| {
         let base = host.root.join("layers/base");
-        // busybox keeps what setuid gives for a few of its programs only, `su` among them.
+        // busybox keeps setuid privileges only for a few applets, including `su`.
         fs::create_dir(base.join("set")).unwrap();
         fs::copy(stack_testenv::busybox(), base.join("set/busybox")).unwrap();
         fs::set_permissions(base.join("set/busybox"), fs::Permissions::from_mode(0o4755)).unwrap();
@@ -272,7 +272,7 @@ fn users_of_the_image_setuid_programs_memory_and_terminals() {
 fn give_net_raw(path: &Path) {
     let path = std::ffi::CString::new(path.as_os_str().as_encoded_bytes()).unwrap();
     let value = [&[1_u8, 0, 0, 2, 0, 0x20, 0, 0][..], &[0; 12]].concat();
-    // SAFETY: both texts end with a zero byte, and the value is as long as stated.
+    // SAFETY: both strings are NUL-terminated, and the length matches the value.
     let answer = unsafe {
         libc::setxattr(path.as_ptr(), c"security.capability".as_ptr(), value.as_ptr().cast(), value.len(), 0)
     };
@@ -280,7 +280,7 @@ fn give_net_raw(path: &Path) {
 }
 
 #[test]
-fn capabilities_of_an_images_programs_count() {
+fn file_capabilities_in_an_image_take_effect() {
     with_host("users-capable", async |host| {
         let base = host.root.join("layers/base");
         fs::create_dir(base.join("capable")).unwrap();
@@ -293,7 +293,7 @@ fn capabilities_of_an_images_programs_count() {
     });
 }
 
-/// Where a file system is mounted for as long as its thread lives.
+/// Runs the probe on a file system of this type, mounted only for the lifetime of a thread.
 fn try_on(kind: &'static str) -> std::process::Output {
     let directory = tempfile::tempdir().unwrap();
     let (path, shim) = (directory.path().to_owned(), crate::support::shim());
@@ -309,15 +309,15 @@ fn try_on(kind: &'static str) -> std::process::Output {
 }
 
 #[test]
-fn a_file_system_that_cannot_map_owners_is_named() {
+fn file_system_without_idmapped_mounts_is_reported() {
     let refused = try_on("ramfs");
     let said = String::from_utf8_lossy(&refused.stderr).into_owned();
     assert!(!refused.status.success(), "{said}");
-    assert!(said.contains("cannot map the owners of files of this file system") && said.contains("5.19"), "{said}");
+    assert!(said.contains("does not support idmapped mounts on this file system") && said.contains("5.19"), "{said}");
 }
 
 #[test]
-fn who_joins_a_container_shares_its_users() {
+fn joining_a_container_shares_its_user_namespace() {
     with_host("users-joined", async |host| {
         let first = host.start("first", private("echo ready; exec sleep 1000")).await;
         host.says(&first, "ready").await;
@@ -361,7 +361,7 @@ fn settings(place: &Path, group: &str, by_default: bool) -> ContainersConfig {
     ContainersConfig { users: UserNamespaces { by_default, ..usual.users }, ..usual }
 }
 
-/// The engine that the test below kills: this same test program, started anew.
+/// The engine process that the test below kills: this test binary, re-executed.
 #[test]
 #[ignore = "entry point of a child process"]
 fn engine_to_be_killed() {
@@ -414,7 +414,7 @@ fn a_container_keeps_its_users_when_another_engine_with_another_default_takes_ov
         let (code, output) = exec(&engine, &mapped, command("id -u; head -1 /proc/self/uid_map; touch /go")).await;
         assert!(code == Some(0) && output.contains("1000000"), "{output}");
         assert_eq!(engine.wait(&mapped).await.unwrap().code, 42);
-        // From its next start on it is as the engine now says, and finds its files.
+        // From its next start, it follows the new default and can still access its files.
         engine.start(&mapped).await.unwrap();
         assert_eq!(engine.wait(&mapped).await.unwrap().code, 42);
         assert_eq!(owner(&place.join("snapshots/mapped/upper/file")), (0, 0));
@@ -425,7 +425,7 @@ fn a_container_keeps_its_users_when_another_engine_with_another_default_takes_ov
 }
 
 #[test]
-fn the_engine_s_choice_holds_unless_a_container_has_its_own() {
+fn engine_default_applies_unless_the_container_overrides_it() {
     with_host("users-default", async |host| {
         let place = host.root.join("other");
         fs::create_dir(&place).unwrap();

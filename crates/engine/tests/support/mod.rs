@@ -1,5 +1,5 @@
-//! A host for container tests: an engine below a temporary directory, in a network namespace and control groups of its
-//! own, with an image that is busybox. Whatever a test leaves is taken away, also when it fails.
+//! A host for container tests: an engine in a temporary directory, with its own network namespace and cgroups, and a
+//! busybox image. It cleans up after every test, even a failed one.
 
 #![allow(
     dead_code,
@@ -28,10 +28,10 @@ use stack_engine::selinux::SelinuxMode;
 use stack_engine::{ContainersConfig, Engine, RemoveOptions};
 use tokio_stream::StreamExt;
 
-/// No wait of these tests is longer, however busy the machine.
+/// The timeout for every wait in these tests, generous enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
 
-/// One image, made of two layers: the lower has what the upper hides.
+/// An image of two layers. The upper one hides files of the lower.
 pub struct BusyboxImage {
     root: PathBuf,
 }
@@ -118,7 +118,7 @@ fn runc() -> stack_engine::container::RuntimeProgram {
     stack_engine::container::RuntimeProgram { program, arguments: vec!["--debug".to_owned()] }
 }
 
-/// The program of the shim, as the workspace was built.
+/// The shim binary from the workspace build.
 pub fn shim() -> PathBuf {
     stack_testkit::namespaced::programs().join("stack-shim")
 }
@@ -153,7 +153,7 @@ pub async fn open(root: &Path, config: ContainersConfig) -> Engine {
     Engine::open_with(config, images, Arc::new(image), Arc::new(networks)).await.unwrap()
 }
 
-/// Moves this thread, and those that it makes, into a network namespace that nobody else has.
+/// Moves this thread, and the threads that it spawns, into a private network namespace.
 fn leave_network() {
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
 }
@@ -175,7 +175,7 @@ fn groups(cgroup: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Kills what is below the groups of a test, and removes them.
+/// Kills the processes in a test's cgroups and removes them.
 fn clear(cgroup: &str) -> Vec<PathBuf> {
     let mut left = Vec::new();
     for parent in groups(cgroup) {
@@ -185,7 +185,7 @@ fn clear(cgroup: &str) -> Vec<PathBuf> {
                 left.push(path.clone());
                 let deadline = Instant::now() + PATIENCE;
                 while path.exists() && fs::remove_dir(&path).is_err() && Instant::now() < deadline {
-                    // What is frozen does not end.
+                    // Frozen processes cannot exit.
                     let _ = fs::write(path.join("freezer.state"), "THAWED");
                     for pid in fs::read_to_string(path.join("cgroup.procs")).unwrap_or_default().lines() {
                         let _ = nix::sys::signal::kill(
@@ -202,7 +202,7 @@ fn clear(cgroup: &str) -> Vec<PathBuf> {
     left
 }
 
-/// The pids of processes whose command line has `text`.
+/// The pids of processes whose command line contains `text`.
 pub fn processes_with(text: &str) -> Vec<i32> {
     fs::read_dir("/proc")
         .unwrap()
@@ -215,7 +215,7 @@ pub fn processes_with(text: &str) -> Vec<i32> {
         .collect()
 }
 
-/// Runs a test with a host of its own, and afterwards checks that nothing is left of it.
+/// Runs a test on its own host, then checks that nothing leaked.
 pub fn with_host<F, R>(name: &str, test: F)
 where
     F: FnOnce(Arc<Host>) -> R + Send + 'static,
@@ -272,7 +272,7 @@ where
     assert_eq!(fs::read_dir(root.join("state/containers")).unwrap().count(), 0, "records are left");
 }
 
-/// A container that runs a line of shell.
+/// A container that runs a shell command.
 pub fn shell(line: &str) -> ContainerConfig {
     ContainerConfig {
         image: "busybox".to_owned(),
@@ -299,7 +299,7 @@ impl Host {
         tokio::time::timeout(PATIENCE, self.engine.wait(id)).await.expect("it ends").unwrap()
     }
 
-    /// Runs a container to its end; its exit code and its standard output and error together.
+    /// Runs a container to completion. Returns its exit code and its combined stdout and stderr.
     pub async fn run(&self, name: &str, config: ContainerConfig) -> (i32, String) {
         let id = self.start(name, config).await;
         let status = self.wait(&id).await;
@@ -312,7 +312,7 @@ impl Host {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Waits until the container's output has `text`.
+    /// Waits until the container's output contains `text`.
     pub async fn says(&self, id: &ContainerId, text: &str) {
         let query = LogQuery { follow: true, ..LogQuery::default() };
         let mut stream = self.engine.logs(id, query);

@@ -1,4 +1,4 @@
-//! AppArmor on this host: kernel support, our own profile, and loaded ones.
+//! AppArmor on this host: kernel support, the default profile, and loaded profiles.
 
 mod profile;
 
@@ -13,48 +13,37 @@ use stack_shim::launch::{Confinement, ConfinementMoment};
 
 use crate::config::ContainerConfig;
 
-/// Where the kernel says whether it enforces profiles.
+/// Reports whether the kernel enforces profiles.
 const ENABLED: &str = "/sys/module/apparmor/parameters/enabled";
-/// The profiles that it has, one on a line.
+/// Lists the loaded profiles, one per line.
 const PROFILES: &str = "/sys/kernel/security/apparmor/profiles";
-/// Compiles a profile and gives it to the kernel.
+/// Compiles a profile and loads it into the kernel.
 const PARSER: &str = "apparmor_parser";
-/// Where it is looked for beside `PATH`, which has no directories of administrators in some places.
+/// Searched in addition to `PATH`, which sometimes lacks the sbin directories.
 const PARSER_DIRECTORIES: [&str; 3] = ["/usr/sbin", "/sbin", "/usr/local/sbin"];
 
-/// Why a container cannot have the profile that it is to run under.
+/// A container's AppArmor profile cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum AppArmorError {
-    /// There is no AppArmor.
     #[error(
-        "AppArmor is not enabled on this host, so the profile `{name}` cannot be applied: leave `apparmor={name}` out, or enable AppArmor in the kernel"
+        "AppArmor is not enabled on this host, so the profile `{name}` cannot be applied: remove \
+         `apparmor={name}`, or enable AppArmor in the kernel"
     )]
-    Absent {
-        /// Which profile.
-        name: String,
-    },
-    /// Nobody has loaded the profile.
+    Absent { name: String },
     #[error(
         "unable to apply apparmor profile: `{name}` is not loaded on this host: load it with `apparmor_parser -r FILE`, or correct its name"
     )]
-    NotLoaded {
-        /// Which profile.
-        name: String,
-    },
-    /// Our own profile is not in force.
+    NotLoaded { name: String },
     #[error(
-        "AppArmor enabled on system but the {DEFAULT_PROFILE} profile could not be loaded: {reason}; `apparmor=unconfined` goes without"
+        "AppArmor enabled on system but the {DEFAULT_PROFILE} profile could not be loaded: {reason}; use \
+         `apparmor=unconfined` to run without it"
     )]
-    Default {
-        /// The reason, for people.
-        reason: String,
-    },
-    /// The kernel's list.
+    Default { reason: String },
     #[error("could not read {PROFILES}")]
     List(#[source] io::Error),
 }
 
-/// AppArmor on this host. Clones are the same.
+/// AppArmor on this host. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct AppArmor {
     support: Arc<Support>,
@@ -62,46 +51,46 @@ pub struct AppArmor {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Support {
-    /// The kernel enforces no profiles.
+    /// The kernel does not enforce profiles.
     Absent,
-    /// It does, but nothing can be loaded: containers that ask for nothing go without.
+    /// AppArmor is enabled, but profiles cannot be loaded. Containers that request none run unconfined.
     Unmanaged { reason: String },
     /// Profiles are loaded with this program.
     Managed { parser: PathBuf },
 }
 
 impl AppArmor {
-    /// Looks at the host, and loads our own profile where there is AppArmor. Blocks.
+    /// Detects AppArmor and loads the default profile if it is available. Blocks.
     #[must_use]
     pub fn open() -> Self {
         let support = find_support();
         if let Support::Managed { parser } = &support
             && let Err(reason) = load_default(parser)
         {
-            // A start tries again, and says it to whoever asked for it.
-            tracing::warn!(reason, "the AppArmor profile {DEFAULT_PROFILE} could not be loaded");
+            // Each container start retries and reports the error to its caller.
+            tracing::warn!(reason, "could not load the AppArmor profile {DEFAULT_PROFILE}");
         }
         Self { support: Arc::new(support) }
     }
 
-    /// Whether containers that name no profile run under our own.
+    /// Whether containers without an explicit profile run under the default one.
     #[must_use]
     pub fn is_enforced(&self) -> bool {
         matches!(*self.support, Support::Managed { .. })
     }
 
-    /// What whoever rules the host should know.
+    /// A warning for the host's administrator, if any.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         match &*self.support {
-            Support::Unmanaged { reason } => {
-                Some(format!("AppArmor is enabled but containers that name no profile run without one: {reason}"))
-            }
+            Support::Unmanaged { reason } => Some(format!(
+                "AppArmor is enabled, but containers without an explicit profile run unconfined: {reason}"
+            )),
             Support::Absent | Support::Managed { .. } => None,
         }
     }
 
-    /// Refuses what no start on this host could give.
+    /// Rejects a profile that this host can never apply.
     ///
     /// # Errors
     /// [`AppArmorError::Absent`].
@@ -117,10 +106,10 @@ impl AppArmor {
         }
     }
 
-    /// What a container that starts now is confined by. Our own profile is loaded anew if somebody has removed it. Blocks.
+    /// The profile for a container that is starting. Reloads the default profile if it was unloaded. Blocks.
     ///
     /// # Errors
-    /// When it cannot have the profile that it asks for.
+    /// Fails if the requested profile is unavailable.
     pub fn confinement(&self, config: &ContainerConfig) -> Result<Option<Confinement>, AppArmorError> {
         self.check(config)?;
         match (wanted(config), &*self.support) {
@@ -129,16 +118,16 @@ impl AppArmor {
                 if !is_loaded(DEFAULT_PROFILE)? {
                     load_default(parser).map_err(|reason| AppArmorError::Default { reason })?;
                 }
-                // It lets every program be run, so nothing keeps us from being under it already.
+                // The default profile allows every exec, so it can be applied early.
                 Ok(Some(Confinement { profile: DEFAULT_PROFILE.to_owned(), moment: ConfinementMoment::Now }))
             }
-            // Another daemon may have loaded it, as that of the host of a nested one.
+            // Another daemon may have loaded it, such as the host's when this one is nested.
             (Wanted::Default, Support::Absent | Support::Unmanaged { .. }) => named(config, DEFAULT_PROFILE),
             (Wanted::Named(name), _) => named(config, name),
         }
     }
 
-    /// The profile of a container that does not run, as it is shown: empty where the host has no AppArmor.
+    /// The profile name to display for a stopped container. Empty if the host has no AppArmor.
     #[must_use]
     pub fn shown(&self, config: &ContainerConfig) -> String {
         match (wanted(config), &*self.support) {
@@ -149,7 +138,7 @@ impl AppArmor {
         }
     }
 
-    /// The profile of a container that runs, as it is shown.
+    /// The profile name to display for a running container.
     #[must_use]
     pub fn shown_of(&self, confinement: Option<&Confinement>) -> String {
         match (&*self.support, confinement) {
@@ -164,8 +153,8 @@ fn named(config: &ContainerConfig, name: &str) -> Result<Option<Confinement>, Ap
     if !is_loaded(name)? {
         return Err(AppArmorError::NotLoaded { name: name.to_owned() });
     }
-    // A profile may be for the container's program and nothing else. An init process stays what it is, and must be under
-    // it too; the profile then has to let it run the program, as with Docker.
+    // A custom profile may only allow the container's program, so apply it on exec. Init does not exec but must be
+    // confined too; as in Docker, the profile must then allow it to run the program.
     let moment = if config.init { ConfinementMoment::Now } else { ConfinementMoment::Program };
     Ok(Some(Confinement { profile: name.to_owned(), moment }))
 }
@@ -175,7 +164,7 @@ fn is_loaded(name: &str) -> Result<bool, AppArmorError> {
 }
 
 fn find_support() -> Support {
-    // The file is absent where the kernel was built without AppArmor, and says N where it was started without.
+    // The file is missing if the kernel was built without AppArmor, and contains N if it was disabled at boot.
     if !fs::read_to_string(ENABLED).is_ok_and(|text| text.trim() == "Y") {
         return Support::Absent;
     }
@@ -185,7 +174,7 @@ fn find_support() -> Support {
     match find_parser() {
         Some(parser) => Support::Managed { parser },
         None => Support::Unmanaged {
-            reason: format!("there is no program {PARSER}: install the host's package `apparmor` and restart stackd"),
+            reason: format!("{PARSER} not found: install the `apparmor` package on the host and restart stackd"),
         },
     }
 }
@@ -199,15 +188,15 @@ fn find_parser() -> Option<PathBuf> {
         .find(|path| path.is_file())
 }
 
-/// Gives our own profile to the kernel, in place of one of that name.
+/// Loads the default profile, replacing any profile of the same name.
 fn load_default(parser: &Path) -> Result<(), String> {
     let told = |error: io::Error| format!("{}: {error}", parser.display());
     let own = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
-    // `NAME (MODE)`, or `unconfined` alone.
+    // `NAME (MODE)`, or just `unconfined`.
     let own = own.trim_end_matches(['\n', '\0']);
     let own = own.rsplit_once(" (").map_or(own, |(name, _)| name);
     let text = default_profile(Some(own).filter(|own| !own.is_empty()));
-    // No cache: its place may be read-only. In place of what is there: another version of this daemon may have had another.
+    // Skip the cache, which may be read-only. Replace the profile, which another version of the daemon may have loaded.
     let mut child = Command::new(parser)
         .args(["--skip-cache", "--replace"])
         .current_dir("/")
@@ -217,7 +206,7 @@ fn load_default(parser: &Path) -> Result<(), String> {
         .spawn()
         .map_err(told)?;
     if let Some(mut input) = child.stdin.take() {
-        // If it does not read, it says why and fails.
+        // If the parser does not read its input, it fails with its own message.
         let _ = input.write_all(text.as_bytes());
     }
     let output = child.wait_with_output().map_err(told)?;
@@ -226,7 +215,7 @@ fn load_default(parser: &Path) -> Result<(), String> {
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let said: Vec<&str> = said.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
-    Err(format!("{} ended with {}: {}", parser.display(), output.status, said.join("; ")))
+    Err(format!("{} exited with {}: {}", parser.display(), output.status, said.join("; ")))
 }
 
 #[cfg(test)]
@@ -244,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_apparmor_refuses_a_profile_that_is_named() {
+    fn host_without_apparmor_rejects_a_named_profile() {
         let host = host(Support::Absent);
         assert_eq!(host.confinement(&config(None)).unwrap(), None);
         assert_eq!(host.shown(&config(None)), "");
@@ -258,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn where_nothing_can_be_loaded_that_is_told() {
+    fn inability_to_load_profiles_is_reported() {
         let host = host(Support::Unmanaged { reason: "there is no program".to_owned() });
         assert_eq!(host.confinement(&config(None)).unwrap(), None);
         assert_eq!(host.shown(&config(None)), "unconfined");
@@ -267,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_is_shown_as_it_was_started() {
+    fn running_container_shows_the_profile_it_started_with() {
         let host = host(Support::Managed { parser: PathBuf::from("/sbin/apparmor_parser") });
         assert!(host.is_enforced() && host.warning().is_none());
         assert_eq!(host.shown(&config(None)), "stack-default");

@@ -4,27 +4,26 @@ use std::fmt::Write as _;
 
 use crate::config::{AppArmorChoice, ContainerConfig};
 
-/// The name of our own profile.
+/// The name of the engine's default profile.
 pub const DEFAULT_PROFILE: &str = "stack-default";
-/// What Docker calls its own, which whoever names it here means ours by.
+/// Docker's default profile name, accepted as an alias for ours.
 const DOCKERS_DEFAULT: &str = "docker-default";
-/// What AppArmor itself calls the want of a profile.
+/// AppArmor's name for having no profile.
 pub const UNCONFINED: &str = "unconfined";
 
-/// What a container is to be confined by.
+/// The profile that a container requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted<'a> {
-    /// Nothing.
     Nothing,
-    /// Our own profile, where the host can have it.
+    /// The default profile, if the host supports it.
     Usual,
-    /// Our own profile, and nothing less.
+    /// The default profile, explicitly required.
     Default,
     /// A profile that the host's administrator has loaded.
     Named(&'a str),
 }
 
-/// What a configuration asks for. As with Docker, a profile that is named holds for privileged containers too.
+/// The profile that a configuration requests. As in Docker, a named profile also applies to privileged containers.
 #[must_use]
 pub fn wanted(config: &ContainerConfig) -> Wanted<'_> {
     match &config.apparmor {
@@ -36,14 +35,15 @@ pub fn wanted(config: &ContainerConfig) -> Wanted<'_> {
     }
 }
 
-/// Whether the kernel has a profile, by its list of them: lines of a name and, in parentheses, a mode.
+/// Whether a profile is in the kernel's list, whose lines are `NAME (MODE)`.
 #[must_use]
 pub fn is_loaded(list: &str, name: &str) -> bool {
     list.lines().filter_map(|line| line.rsplit_once(" (")).any(|(loaded, _)| loaded == name)
 }
 
-/// Rules that refuse `rights` to everything below `root` that does not begin with `kept`. AppArmor has no exceptions to a rule, so
-/// there is one for each letter at which a name can differ. `others`: a class of first letters that are left alone too.
+/// Rules that deny `rights` on everything under `root` that does not start with `kept`. AppArmor deny rules have no
+/// exceptions, so there is one rule per position at which a name can differ. `others` is a class of first characters
+/// that are also exempt.
 fn all_but(root: &str, kept: &str, others: &str, rights: &str) -> String {
     let mut rules = String::new();
     for (end, letter) in kept.char_indices() {
@@ -54,11 +54,11 @@ fn all_but(root: &str, kept: &str, others: &str, rights: &str) -> String {
     rules
 }
 
-/// The text of our own profile. It includes no files of the host, so it is the same everywhere. `daemon` is the profile that this
-/// process runs under, if any: it must be able to send signals.
+/// The text of the default profile. It includes no host files, so it is identical everywhere. `daemon` is this
+/// process's own profile, if any, which must be allowed to send signals.
 ///
-/// It is the second line of defence. Namespaces, capabilities, masked and read-only paths come first; this holds where one of them has
-/// a gap. So it allows whole classes, and refuses the ways out of a container: mounts, the settings of the kernel, and its memory.
+/// The profile is a second line of defence behind namespaces, capabilities, and masked and read-only paths. So it
+/// allows broad classes of operations and denies the escape routes: mounts, kernel settings and kernel memory.
 #[must_use]
 pub fn default_profile(daemon: Option<&str>) -> String {
     let mut senders = vec!["unconfined".to_owned()];
@@ -68,9 +68,9 @@ pub fn default_profile(daemon: Option<&str>) -> String {
             .map(|daemon| format!("\"{daemon}\"")),
     );
     let senders: String = senders.iter().map(|sender| format!("  signal (receive) peer={sender},\n")).collect();
-    // A process may write to what belongs to processes, and to the limits of its own shared memory.
+    // Allow writes to per-process files and to the shared memory limits.
     let proc = all_but("/proc/", "sys/kernel/shm", "0-9", "w");
-    // Control groups are the container's own.
+    // The container only sees its own cgroups.
     let sys = all_but("/sys/", "fs/cgroup", "", "wklx");
     format!(
         "profile {DEFAULT_PROFILE} flags=(attach_disconnected,mediate_deleted) {{
@@ -109,7 +109,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_asked_for() {
+    fn requested_profile_follows_the_configuration() {
         let config = |apparmor: AppArmorChoice, privileged| ContainerConfig {
             apparmor,
             privileged,
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn the_list_of_the_kernel() {
+    fn kernel_profile_list_is_parsed() {
         let list = "/usr/bin/man (enforce)\nstack-default (enforce)\nmy profile (complain)\n";
         for (name, loaded) in [("stack-default", true), ("my profile", true), ("stack", false), ("", false)] {
             assert_eq!(is_loaded(list, name), loaded, "{name}");

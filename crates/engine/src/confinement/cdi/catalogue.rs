@@ -1,4 +1,4 @@
-//! Pure. All devices in the descriptions of a host, and the changes to a container that requests some of them.
+//! Pure. The devices in a host's CDI specs, and the edits for a container that requests some of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -10,39 +10,34 @@ use super::document::{DeviceNode, Document, Edits, Mount as DescribedMount};
 use crate::confinement::FoundDevice;
 use crate::mount_options::mount_attribute;
 
-/// The only hooks that are run. Others belong to runtimes that are programs of their own, or to an earlier specification.
+/// The only supported hook. The others are for standalone runtimes or from an older specification.
 const RUN_HOOK: &str = "createContainer";
 
-/// A description that was looked for on the host.
+/// A CDI spec file on the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Description {
-    /// The file.
     pub path: PathBuf,
-    /// Of its directory: a higher one goes before a lower one.
+    /// The priority of its directory. Higher values win.
     pub priority: usize,
-    /// What it says, or what is wrong with it.
+    /// The parsed spec, or its error.
     pub document: Result<Document, String>,
 }
 
-/// Why a container does not get its devices.
+/// An error injecting CDI devices.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CdiError {
-    /// There are no such devices.
     #[error("CDI device injection failed: unresolvable CDI devices {}{}", .names.join(", "), notes(.reasons))]
     Unresolvable {
-        /// The names.
         names: Vec<String>,
-        /// What may be why.
+        /// Possible causes.
         reasons: Vec<String>,
     },
-    /// What a description says cannot be done.
+    /// A spec requests an unsupported edit.
     #[error("CDI device injection failed: {}: {device}: {reason}", .file.display())]
     Edit {
-        /// The description.
+        /// The spec file.
         file: PathBuf,
-        /// The name of the device.
         device: String,
-        /// The reason, for people.
         reason: String,
     },
 }
@@ -51,47 +46,44 @@ fn notes(reasons: &[String]) -> String {
     if reasons.is_empty() { String::new() } else { format!(" ({})", reasons.join("; ")) }
 }
 
-/// A device of the host.
+/// A device node on the host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct HostNode {
-    /// Which table the numbers are of.
     pub kind: DeviceKind,
-    /// Major number.
     pub major: u64,
-    /// Minor number.
     pub minor: u64,
     /// Permission bits.
     pub mode: u32,
 }
 
-/// What is done to one container.
+/// The edits to apply to one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Injection {
-    /// `KEY=value`, the last of a name holds.
+    /// `KEY=value`. The last value of a key wins.
     pub environment: Vec<String>,
-    /// Nodes, and how they may be used.
+    /// Device nodes and their permissions.
     pub devices: Vec<FoundDevice>,
-    /// In place of others at the same targets.
+    /// These replace other mounts with the same target.
     pub mounts: Vec<Mount>,
-    /// Groups of its first process.
+    /// Additional groups for its first process.
     pub groups: Vec<u32>,
-    /// Programs of the host to run while it is made.
+    /// Host programs to run while it is created.
     pub hooks: Vec<Hook>,
 }
 
-/// All devices of a host.
+/// All CDI devices of a host.
 #[derive(Debug, Clone, Default)]
 pub struct Catalogue {
     descriptions: Vec<Description>,
-    /// By name: in which description, and which of its devices.
+    /// Maps each name to its spec index and device index.
     devices: BTreeMap<String, (usize, usize)>,
-    /// Names that two descriptions of one directory have, with the two.
+    /// Names defined by two specs in the same directory, with both spec indexes.
     conflicts: BTreeMap<String, (usize, usize)>,
 }
 
 impl Catalogue {
-    /// Puts descriptions together. A device that several directories describe is that of the directory with the highest
-    /// priority; one that two files of the same directory describe is neither's.
+    /// Merges specs. If several directories define a device, the highest priority wins. A device defined twice in the
+    /// same directory is unavailable.
     #[must_use]
     pub fn new(descriptions: Vec<Description>) -> Self {
         let mut all = Self { descriptions, ..Self::default() };
@@ -124,7 +116,7 @@ impl Catalogue {
         self.devices.keys().map(String::as_str)
     }
 
-    /// What is wrong with descriptions.
+    /// Errors and conflicts in the specs.
     #[must_use]
     pub fn problems(&self) -> Vec<String> {
         let damaged = self.descriptions.iter().filter_map(|one| {
@@ -135,15 +127,15 @@ impl Catalogue {
         let twice = self
             .conflicts
             .iter()
-            .map(|(name, &(one, other))| format!("{name} is described by both {} and {}", path(one), path(other)));
+            .map(|(name, &(one, other))| format!("{name} is defined in both {} and {}", path(one), path(other)));
         damaged.chain(twice).collect()
     }
 
-    /// What is to be done to a container that is to have these devices. `look` looks at a device of the host; `owner` are the
-    /// user and group of the container's process, where they are numbers.
+    /// Computes the edits for these devices. `look` stats a host device; `owner` is the container process's user and
+    /// group, if numeric.
     ///
     /// # Errors
-    /// When a device is not described, or its description asks for what cannot be done.
+    /// Fails if a device is unknown or needs an unsupported edit.
     pub fn inject(
         &self,
         names: &[String],
@@ -160,7 +152,7 @@ impl Catalogue {
             let Some(&(at, position)) = self.devices.get(name) else { continue };
             let Some(Description { path, document: Ok(document), .. }) = self.descriptions.get(at) else { continue };
             let refuse = |reason| CdiError::Edit { file: path.clone(), device: name.clone(), reason };
-            // Of the description itself once, whichever of its devices are asked for.
+            // Apply a spec's common edits once, however many of its devices are requested.
             let common = applied.insert((at, None)).then_some(&document.edits);
             let own = document.devices.get(position).filter(|_| applied.insert((at, Some(position))));
             for edits in common.into_iter().chain(own.map(|device| &device.edits)) {
@@ -179,13 +171,13 @@ fn apply(
 ) -> Result<(), String> {
     if let Some(hook) = edits.hooks.iter().find(|hook| hook.hook_name != RUN_HOOK) {
         let (name, path) = (&hook.hook_name, &hook.path);
-        return Err(format!("the {name} hook {path} is not run by this engine: hooks of {RUN_HOOK} are"));
+        return Err(format!("the {name} hook {path} is not supported: this engine only runs {RUN_HOOK} hooks"));
     }
     if let Some(device) = edits.net_devices.first() {
-        return Err(format!("netDevices: the interface {} cannot be moved by this engine", device.host_interface_name));
+        return Err(format!("netDevices: this engine cannot move the interface {}", device.host_interface_name));
     }
     if edits.intel_rdt.is_some() {
-        return Err("intelRdt: this engine gives containers no share of caches and bandwidth".to_owned());
+        return Err("intelRdt: this engine does not support cache and bandwidth allocation".to_owned());
     }
     injection.environment.extend(edits.env.iter().cloned());
     for node in &edits.device_nodes {
@@ -204,14 +196,14 @@ fn apply(
         environment: hook.env.clone(),
         timeout_seconds: hook.timeout,
     }));
-    // Root's group is everybody's who is root, and nobody else's.
+    // Never add the root group: root already has it, and other users must not get it.
     injection.groups.extend(edits.additional_gids.iter().copied().filter(|group| *group != 0));
     Ok(())
 }
 
 fn plain(path: &str) -> Result<String, String> {
     if path.contains('\0') || path.split('/').any(|part| part == "..") {
-        return Err(format!("the path {} must not have `..` nor a NUL byte", path.escape_debug()));
+        return Err(format!("the path {} must not contain `..` or a NUL byte", path.escape_debug()));
     }
     let parts: Vec<&str> = path.split('/').filter(|part| !part.is_empty() && *part != ".").collect();
     Ok(format!("/{}", parts.join("/")))
@@ -227,7 +219,7 @@ fn device(
         "" => None,
         "c" | "u" => Some(DeviceKind::Character),
         "b" => Some(DeviceKind::Block),
-        other => return Err(format!("deviceNodes `{path}`: a node of type `{other}` cannot be made by this engine")),
+        other => return Err(format!("deviceNodes `{path}`: this engine cannot create a node of type `{other}`")),
     };
     let number = |number: Option<i64>| number.and_then(|number| u64::try_from(number).ok());
     let found = match (wanted, number(node.major).filter(|major| *major != 0)) {
@@ -236,9 +228,9 @@ fn device(
             let host = node.host_path.as_deref().filter(|host| !host.is_empty()).unwrap_or(&path);
             let found = look(Path::new(host))
                 .map_err(|error| format!("deviceNodes `{path}`: {host} on this host: {error}"))?
-                .ok_or_else(|| format!("deviceNodes `{path}`: {host} is no device of this host"))?;
+                .ok_or_else(|| format!("deviceNodes `{path}`: {host} is not a device on this host"))?;
             if wanted.is_some_and(|wanted| wanted != found.kind) {
-                return Err(format!("deviceNodes `{path}`: {host} on this host is a device of the other type"));
+                return Err(format!("deviceNodes `{path}`: {host} has a different device type on this host"));
             }
             found
         }
@@ -266,7 +258,9 @@ fn bind(mount: &DescribedMount) -> Result<Mount, String> {
     }
     if !["", "bind", "rbind", "none"].contains(&mount.kind.as_deref().unwrap_or_default()) {
         let kind = mount.kind.as_deref().unwrap_or_default();
-        return Err(refuse(format!("a file system of type `{kind}` is not mounted by this engine: bind mounts are")));
+        return Err(refuse(format!(
+            "file system type `{kind}` is not supported: this engine only supports bind mounts"
+        )));
     }
     if !mount.host_path.starts_with('/') {
         return Err(refuse(format!("hostPath `{}` must be absolute", mount.host_path)));
@@ -286,9 +280,7 @@ fn bind(mount: &DescribedMount) -> Result<Mount, String> {
                 };
                 (0, true)
             }
-            other => {
-                mount_attribute(other).ok_or_else(|| refuse(format!("there is no option `{other}` of bind mounts")))?
-            }
+            other => mount_attribute(other).ok_or_else(|| refuse(format!("unknown bind mount option `{other}`")))?,
         };
         if is_set {
             attributes |= attribute;
@@ -329,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn edits_of_the_description_come_once_and_before_those_of_its_devices() {
+    fn spec_edits_are_applied_once_before_device_edits() {
         let text = "cdiVersion: 1.1.0\nkind: vendor.com/device\ncontainerEdits: {env: [ALL=1], additionalGids: [0, 5], hooks: [{hookName: createContainer, path: /bin/hook, args: [hook], timeout: 5}]}\ndevices:\n  \
                     - {name: a, containerEdits: {env: [A=1], deviceNodes: [{path: /dev/card0, permissions: r}]}}\n  \
                     - {name: b, containerEdits: {env: [B=1], deviceNodes: [{path: /dev/x, type: b, major: 8, minor: 1, fileMode: 384, uid: 1, gid: 2}],\n       \
@@ -358,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn the_directory_with_the_higher_priority_describes_a_device() {
+    fn directory_with_the_higher_priority_wins() {
         let catalogue = Catalogue::new(vec![
             described("/etc/cdi/a.yaml", 0, &one("x", "{env: [FROM=etc]}")),
             described("/var/run/cdi/a.yaml", 1, &one("x", "{env: [FROM=run]}")),
@@ -378,7 +370,7 @@ mod tests {
             "{said}"
         );
         assert!(
-            said.ends_with("vendor.com/device=x is described by both /etc/cdi/a.yaml and /etc/cdi/b.yaml)"),
+            said.ends_with("vendor.com/device=x is defined in both /etc/cdi/a.yaml and /etc/cdi/b.yaml)"),
             "{said}"
         );
         let none = Catalogue::new(Vec::new());
@@ -389,32 +381,35 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_done_is_refused_with_its_place() {
+    fn unsupported_edits_are_rejected_with_their_location() {
         let start = "CDI device injection failed: /etc/cdi/a.yaml: vendor.com/device=x: ";
         for (edits, reason) in [
             (
                 "{hooks: [{hookName: poststart, path: /bin/hook}]}",
-                "the poststart hook /bin/hook is not run by this engine",
+                "the poststart hook /bin/hook is not supported: this engine",
             ),
-            ("{netDevices: [{hostInterfaceName: eth1, name: a}]}", "netDevices: the interface eth1 cannot be moved"),
+            (
+                "{netDevices: [{hostInterfaceName: eth1, name: a}]}",
+                "netDevices: this engine cannot move the interface eth1",
+            ),
             ("{intelRdt: {closID: a}}", "intelRdt: this engine"),
             ("{deviceNodes: [{path: /dev/absent}]}", "deviceNodes `/dev/absent`: /dev/absent on this host: "),
-            ("{deviceNodes: [{path: /dev/a, hostPath: /dev/file}]}", "deviceNodes `/dev/a`: /dev/file is no device"),
+            ("{deviceNodes: [{path: /dev/a, hostPath: /dev/file}]}", "deviceNodes `/dev/a`: /dev/file is not a device"),
             (
                 "{deviceNodes: [{path: /dev/card0, type: b}]}",
-                "deviceNodes `/dev/card0`: /dev/card0 on this host is a device of",
+                "deviceNodes `/dev/card0`: /dev/card0 has a different device type",
             ),
-            ("{deviceNodes: [{path: /dev/p, type: p}]}", "deviceNodes `/dev/p`: a node of type `p`"),
-            ("{deviceNodes: [{path: /dev/../x}]}", "the path /dev/../x must not have `..`"),
-            ("{mounts: [{hostPath: /a, containerPath: /proc/x}]}", "mounts `/proc/x`: nothing can be mounted there"),
             (
-                "{mounts: [{hostPath: /a, containerPath: /a, type: tmpfs}]}",
-                "mounts `/a`: a file system of type `tmpfs`",
+                "{deviceNodes: [{path: /dev/p, type: p}]}",
+                "deviceNodes `/dev/p`: this engine cannot create a node of type `p`",
             ),
+            ("{deviceNodes: [{path: /dev/../x}]}", "the path /dev/../x must not contain `..`"),
+            ("{mounts: [{hostPath: /a, containerPath: /proc/x}]}", "mounts `/proc/x`: nothing can be mounted there"),
+            ("{mounts: [{hostPath: /a, containerPath: /a, type: tmpfs}]}", "mounts `/a`: file system type `tmpfs`"),
             ("{mounts: [{hostPath: a, containerPath: /a}]}", "mounts `/a`: hostPath `a` must be absolute"),
             (
                 "{mounts: [{hostPath: /a, containerPath: /a, options: [loud]}]}",
-                "mounts `/a`: there is no option `loud`",
+                "mounts `/a`: unknown bind mount option `loud`",
             ),
         ] {
             let said = told(edits);

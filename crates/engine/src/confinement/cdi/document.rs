@@ -1,4 +1,4 @@
-//! Pure. A device description (Container Device Interface, up to version 1.1.0).
+//! Pure. A Container Device Interface (CDI) spec file, up to version 1.1.0.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,54 +6,50 @@ use serde::Deserialize;
 
 use super::name;
 
-/// Versions of the specification, the oldest first.
+/// Supported CDI versions, oldest first.
 const VERSIONS: [&str; 10] = ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "1.0.0", "1.1.0"];
-/// When hooks run.
+/// The valid hook names.
 const HOOKS: [&str; 6] = ["prestart", "createRuntime", "createContainer", "startContainer", "poststart", "poststop"];
 
-/// How a description is written.
+/// The file format of a spec.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Format {
-    /// JSON.
     Json,
-    /// YAML.
     Yaml,
 }
 
-/// A description.
+/// A CDI spec.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Document {
-    /// The version of the specification that it follows.
+    /// The CDI version.
     #[serde(rename = "cdiVersion")]
     pub version: String,
     /// `vendor.com/class`.
     pub kind: String,
-    /// Not for containers.
+    /// Not passed to containers.
     #[serde(default)]
     pub annotations: BTreeMap<String, String>,
-    /// The devices.
     pub devices: Vec<Device>,
-    /// For a container that has any of the devices.
+    /// Applied to a container that has any of the devices.
     #[serde(rename = "containerEdits", default)]
     pub edits: Edits,
 }
 
-/// A device.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Device {
-    /// Within its kind.
+    /// Unique within its kind.
     pub name: String,
-    /// Not for containers.
+    /// Not passed to containers.
     #[serde(default)]
     pub annotations: BTreeMap<String, String>,
-    /// For a container that has this device.
+    /// Applied to a container that has this device.
     #[serde(rename = "containerEdits")]
     pub edits: Edits,
 }
 
-/// What is to be done to a container.
+/// Edits to a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 pub struct Edits {
@@ -61,15 +57,13 @@ pub struct Edits {
     pub env: Vec<String>,
     /// Nodes in `/dev`.
     pub device_nodes: Vec<DeviceNode>,
-    /// Interfaces of the host.
+    /// Host network interfaces.
     pub net_devices: Vec<NetDevice>,
-    /// Programs of the host.
     pub hooks: Vec<Hook>,
-    /// Files and directories of the host.
     pub mounts: Vec<Mount>,
-    /// A share of the processors' caches and memory bandwidth.
+    /// CPU cache and memory bandwidth allocation.
     pub intel_rdt: Option<IntelRdt>,
-    /// Groups of the container's processes.
+    /// Additional groups for the container's processes.
     pub additional_gids: Vec<u32>,
 }
 
@@ -79,22 +73,18 @@ pub struct Edits {
 pub struct DeviceNode {
     /// In the container.
     pub path: String,
-    /// On the host, where it is another one.
+    /// The path on the host, if different.
     pub host_path: Option<String>,
-    /// `b`, `c`, `u` or `p`; what is on the host unless said.
+    /// `b`, `c`, `u` or `p`. Defaults to the host node's type.
     #[serde(rename = "type")]
     pub kind: Option<String>,
-    /// Its number.
     pub major: Option<i64>,
-    /// Its number.
     pub minor: Option<i64>,
     /// Permission bits.
     pub file_mode: Option<u32>,
-    /// Any of `r`, `w` and `m`; all of them unless said.
+    /// Any of `r`, `w` and `m`. Defaults to all.
     pub permissions: Option<String>,
-    /// Its owner.
     pub uid: Option<u32>,
-    /// Its group.
     pub gid: Option<u32>,
 }
 
@@ -108,15 +98,15 @@ pub struct NetDevice {
     pub name: String,
 }
 
-/// A program of the host that is run while a container is made.
+/// A host program that runs while a container is created.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Hook {
-    /// When: `createContainer` and others.
+    /// For example `createContainer`.
     pub hook_name: String,
     /// Absolute, on the host.
     pub path: String,
-    /// Its arguments, its own name among them.
+    /// Includes `argv[0]`.
     #[serde(default)]
     pub args: Vec<String>,
     /// `KEY=value`.
@@ -126,7 +116,7 @@ pub struct Hook {
     pub timeout: Option<u32>,
 }
 
-/// A file or directory of the host.
+/// A mount of a host file or directory.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 pub struct Mount {
@@ -134,10 +124,10 @@ pub struct Mount {
     pub host_path: String,
     /// In the container.
     pub container_path: String,
-    /// Of a mount: `ro`, `bind`, `nosuid`.
+    /// Mount options such as `ro`, `bind`, `nosuid`.
     #[serde(default)]
     pub options: Vec<String>,
-    /// Of a file system; a bind mount unless said.
+    /// The file system type. Defaults to a bind mount.
     #[serde(rename = "type")]
     pub kind: Option<String>,
 }
@@ -149,21 +139,21 @@ pub struct IntelRdt {
     /// The class of service.
     #[serde(rename = "closID")]
     pub class: Option<String>,
-    /// Of the cache.
+    /// The cache allocation schema.
     #[serde(rename = "l3CacheSchema")]
     pub cache: Option<String>,
-    /// Of the bandwidth.
+    /// The memory bandwidth schema.
     #[serde(rename = "memBwSchema")]
     pub bandwidth: Option<String>,
-    /// Lines as the kernel has them.
+    /// Schemata lines in the kernel's format.
     pub schemata: Vec<String>,
-    /// A group of its own to be measured by.
+    /// Creates a dedicated monitoring group.
     #[serde(rename = "enableMonitoring")]
     pub monitoring: bool,
-    /// The same until version 1.0.0.
+    /// Cache monitoring, up to version 1.0.0.
     #[serde(rename = "enableCMT")]
     pub monitoring_cache: bool,
-    /// The same until version 1.0.0.
+    /// Bandwidth monitoring, up to version 1.0.0.
     #[serde(rename = "enableMBM")]
     pub monitoring_bandwidth: bool,
 }
@@ -173,7 +163,7 @@ impl Edits {
         *self == Self::default()
     }
 
-    /// The first version of the specification that has all of this, and the part that needs it.
+    /// The minimum CDI version for these edits, and the feature that requires it.
     fn needs(&self) -> (&'static str, &'static str) {
         let rdt = self.intel_rdt.as_ref();
         if !self.net_devices.is_empty() {
@@ -214,7 +204,7 @@ impl Edits {
             if let Some(number) =
                 [node.major, node.minor].into_iter().flatten().find(|number| u32::try_from(*number).is_err())
             {
-                return Err(format!("{at}: {number} is no number of a device"));
+                return Err(format!("{at}: {number} is not a valid device number"));
             }
         }
         for hook in &self.hooks {
@@ -226,7 +216,7 @@ impl Edits {
                 return Err(format!("{at}: path must be absolute"));
             }
             if hook.timeout == Some(0) {
-                return Err(format!("{at}: timeout must be more than 0"));
+                return Err(format!("{at}: timeout must be greater than 0"));
             }
             if let Some(wrong) = hook.env.iter().find(|variable| variable.find('=').is_none_or(|at| at == 0)) {
                 return Err(format!("{at}: env `{wrong}`: expected KEY=value"));
@@ -248,10 +238,10 @@ fn position(version: &str) -> Option<usize> {
     VERSIONS.iter().position(|known| *known == version)
 }
 
-/// Reads a description and checks it.
+/// Parses and validates a spec.
 ///
 /// # Errors
-/// What is wrong with it, and where in it.
+/// Returns the problem and its location.
 pub fn parse(text: &str, format: Format) -> Result<Document, String> {
     let document: Document = match format {
         Format::Json => serde_json::from_str(text).map_err(|error| error.to_string())?,
@@ -264,7 +254,7 @@ pub fn parse(text: &str, format: Format) -> Result<Document, String> {
 fn check(document: &Document) -> Result<(), String> {
     let Some(given) = position(&document.version) else {
         return Err(format!(
-            "cdiVersion `{}` is not known here: versions up to {} are",
+            "unknown cdiVersion `{}`: versions up to {} are supported",
             document.version,
             VERSIONS[VERSIONS.len() - 1]
         ));
@@ -273,7 +263,7 @@ fn check(document: &Document) -> Result<(), String> {
         return Err(format!("kind `{}`: expected VENDOR/CLASS, such as vendor.com/device", document.kind));
     }
     if document.devices.is_empty() {
-        return Err("devices: there are none".to_owned());
+        return Err("devices: the list is empty".to_owned());
     }
     let class_has_dot = document.kind.split_once('/').is_some_and(|(_, class)| class.contains('.'));
     let annotated =
@@ -289,16 +279,16 @@ fn check(document: &Document) -> Result<(), String> {
     let mut names = BTreeSet::new();
     for device in &document.devices {
         if !name::is_device(&device.name) {
-            return Err(format!("devices: `{}` cannot be the name of a device", device.name));
+            return Err(format!("devices: `{}` is not a valid device name", device.name));
         }
         if !names.insert(&device.name) {
-            return Err(format!("devices: there are two with the name `{}`", device.name));
+            return Err(format!("devices: duplicate name `{}`", device.name));
         }
         if device.edits.is_empty() {
             return Err(format!("devices `{}`: its containerEdits are empty", device.name));
         }
         if device.name.starts_with(|first: char| first.is_ascii_digit()) {
-            needs.push(("0.5.0", "a device's name that begins with a digit"));
+            needs.push(("0.5.0", "a device name that starts with a digit"));
         }
         needs.push(device.edits.needs());
         device.edits.check(&format!("devices `{}`", device.name))?;
@@ -335,7 +325,7 @@ devices:
 "#;
 
     #[test]
-    fn a_whole_one() {
+    fn complete_spec_is_parsed() {
         let document = parse(WHOLE, Format::Yaml).unwrap();
         assert_eq!(document.kind, "vendor.com/device");
         let edits = &document.devices[0].edits;
@@ -347,17 +337,17 @@ devices:
     }
 
     #[test]
-    fn what_is_wrong_is_told_with_its_place() {
+    fn errors_include_their_location() {
         let with = |edits: &str| {
             format!("cdiVersion: 1.1.0\nkind: a.b/c\ndevices:\n  - name: x\n    containerEdits: {edits}\n")
         };
         for (text, said) in [
             (
                 "cdiVersion: 9.0.0\nkind: a/b\ndevices: []\n".to_owned(),
-                "cdiVersion `9.0.0` is not known here: versions up to 1.1.0 are",
+                "unknown cdiVersion `9.0.0`: versions up to 1.1.0 are supported",
             ),
             ("cdiVersion: 0.5.0\nkind: ab\ndevices: []\n".to_owned(), "kind `ab`: expected VENDOR/CLASS"),
-            ("cdiVersion: 0.5.0\nkind: a/b\ndevices: []\n".to_owned(), "devices: there are none"),
+            ("cdiVersion: 0.5.0\nkind: a/b\ndevices: []\n".to_owned(), "devices: the list is empty"),
             ("cdiVersion: 0.5.0\nkind: a/b\ndevices: [{name: x}]\n".to_owned(), "missing field `containerEdits`"),
             (with("{}"), "devices `x`: its containerEdits are empty"),
             (with("{colour: red}"), "unknown field `colour`"),
@@ -365,7 +355,7 @@ devices:
             (with("{deviceNodes: [{path: dev}]}"), "devices `x`: deviceNodes `dev`: path must be absolute"),
             (with("{deviceNodes: [{path: /dev/a, type: z}]}"), "type `z`: expected b, c, u or p"),
             (with("{deviceNodes: [{path: /dev/a, permissions: rx}]}"), "permissions `rx`: expected any of r, w and m"),
-            (with("{deviceNodes: [{path: /dev/a, major: -1}]}"), "-1 is no number of a device"),
+            (with("{deviceNodes: [{path: /dev/a, major: -1}]}"), "-1 is not a valid device number"),
             (with("{hooks: [{hookName: later, path: /x}]}"), "hookName `later`: expected one of prestart"),
             (with("{hooks: [{hookName: poststop, path: x}]}"), "hooks `x`: path must be absolute"),
             (with("{mounts: [{hostPath: /x, containerPath: y}]}"), "mounts `y`: hostPath must not be empty"),
@@ -376,7 +366,7 @@ devices:
     }
 
     #[test]
-    fn a_version_that_has_not_got_what_is_used_is_refused() {
+    fn version_too_old_for_a_feature_is_rejected() {
         let of = |version: &str, name: &str, edits: &str| {
             let text = format!(
                 "cdiVersion: {version}\nkind: a.b/c\ndevices:\n  - name: \"{name}\"\n    containerEdits: {edits}\n"

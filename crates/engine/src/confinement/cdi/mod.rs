@@ -1,5 +1,5 @@
-//! Devices by name (Container Device Interface). Vendors put descriptions into directories of the host. They are read for each
-//! use, so new devices are found.
+//! Named devices (Container Device Interface). Vendors install spec files in host directories. They are read on each
+//! use, so new devices are picked up.
 
 mod catalogue;
 mod document;
@@ -13,12 +13,12 @@ pub use catalogue::{Catalogue, CdiError, Description, HostNode, Injection};
 pub use document::{Document, Format, parse};
 pub use name::{is_device, is_kind, is_qualified};
 
-/// Where descriptions are unless said otherwise: those of a directory go before those of one that stands before it.
+/// The default spec directories. Later ones take precedence.
 pub const DIRECTORIES: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];
-/// A longer description is no description.
+/// Maximum size of a spec file.
 const LONGEST: u64 = 16 << 20;
 
-/// Reads all descriptions in these directories; one that is not there has none. Blocks.
+/// Reads all specs in these directories, skipping missing ones. Blocks.
 #[must_use]
 pub fn read(directories: &[PathBuf]) -> Catalogue {
     let mut all = Vec::new();
@@ -32,7 +32,7 @@ pub fn read(directories: &[PathBuf]) -> Catalogue {
             }
         };
         let mut paths: Vec<PathBuf> = entries.filter_map(Result::ok).map(|entry| entry.path()).collect();
-        // So that what is told does not depend on the file system.
+        // Sort so that messages do not depend on the directory order.
         paths.sort();
         for path in paths {
             let format = match path.extension().and_then(|extension| extension.to_str()) {
@@ -50,7 +50,7 @@ pub fn read(directories: &[PathBuf]) -> Catalogue {
 fn read_file(path: &Path) -> Result<String, String> {
     let metadata = fs::metadata(path).map_err(|error| error.to_string())?;
     if !metadata.is_file() || metadata.len() > LONGEST {
-        return Err(format!("it is no file, or longer than {LONGEST} bytes"));
+        return Err(format!("it is not a regular file, or is larger than {LONGEST} bytes"));
     }
     fs::read_to_string(path).map_err(|error| error.to_string())
 }
@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptions_of_both_formats_are_read() {
+    fn json_and_yaml_specs_are_read() {
         let directory = tempfile::tempdir().unwrap();
         let [one, two] = ["one", "two"].map(|name| directory.path().join(name));
         fs::create_dir_all(one.join("more.yaml")).unwrap();
@@ -74,7 +74,7 @@ mod tests {
         let catalogue = read(&[one, two, directory.path().join("absent")]);
         assert_eq!(catalogue.names().collect::<Vec<_>>(), ["a.b/c=x", "a.b/c=y"]);
         let problems = catalogue.problems();
-        assert!(problems[0].contains("one/more.yaml: it is no file"), "{problems:?}");
+        assert!(problems[0].contains("one/more.yaml: it is not a regular file"), "{problems:?}");
         assert!(problems[1].contains("two/c.json: ") && problems[1].contains("line 1"), "{problems:?}");
     }
 }

@@ -1,4 +1,4 @@
-//! Pure. Names of devices: `VENDOR/CLASS=NAME`.
+//! Pure. CDI device names: `VENDOR/CLASS=NAME`.
 
 fn is_word(text: &str, first: fn(u8) -> bool, within: &[u8]) -> bool {
     let bytes = text.as_bytes();
@@ -15,20 +15,20 @@ fn is_plain(byte: u8) -> bool {
     byte.is_ascii_alphanumeric()
 }
 
-/// Whether a text is a kind of devices: `vendor.com/class`.
+/// Whether a string is a valid device kind: `vendor.com/class`.
 #[must_use]
 pub fn is_kind(text: &str) -> bool {
     text.split_once('/')
         .is_some_and(|(vendor, class)| is_word(vendor, is_letter, b"_-.") && is_word(class, is_letter, b"_-."))
 }
 
-/// Whether a text can be the name of a device within its kind.
+/// Whether a string is a valid device name within a kind.
 #[must_use]
 pub fn is_device(text: &str) -> bool {
     is_word(text, is_plain, b"_-.:")
 }
 
-/// Whether a text names a device of the Container Device Interface, and not a file: `vendor.com/class=name`.
+/// Whether a string is a qualified CDI name (`vendor.com/class=name`) rather than a path.
 #[must_use]
 pub fn is_qualified(text: &str) -> bool {
     text.split_once('=').is_some_and(|(kind, name)| is_kind(kind) && is_device(name))
@@ -39,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_a_name() {
+    fn names_are_validated() {
         for good in
             ["vendor.com/class=name", "nvidia.com/gpu=0", "nvidia.com/gpu=0:1", "a/b=all", "v.x-y/c.d_e=GPU-1a.b"]
         {

@@ -1,5 +1,5 @@
-//! Device rules on version 2 hosts: a BPF program on the container's group (linux/bpf.h, `BPF_PROG_TYPE_CGROUP_DEVICE`), instead
-//! of the `devices` files of version 1.
+//! Device rules for cgroup v2: a BPF program attached to the container's cgroup (linux/bpf.h,
+//! `BPF_PROG_TYPE_CGROUP_DEVICE`), which replaces v1's `devices` files.
 
 use std::fs::File;
 use std::io;
@@ -22,7 +22,7 @@ const fn instruction(operation: u8, destination: u8, source: u8, offset: i16, im
     Instruction { operation, registers: destination | source << 4, offset, immediate }
 }
 
-/// The program that allows what some rule allows and denies the rest.
+/// Builds a program that allows whatever any rule allows and denies the rest.
 pub(crate) fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
     // Registers: 2 the kind, 3 the access, 4 major, 5 minor; 1 is the context, then scratch.
     let mut all = vec![
@@ -47,7 +47,7 @@ pub(crate) fn program(rules: &[DeviceRule]) -> Vec<Instruction> {
             .filter(|(letter, _)| rule.access.contains(*letter))
             .fold(0, |mask, (_, bit)| mask | bit);
         if access != 7 {
-            // What is wanted must be within what is allowed: w1 = w3 & access; if w1 != w3 goto next.
+            // The requested access must be a subset of the allowed one: w1 = w3 & access; if w1 != w3 goto next.
             tests.push(vec![
                 instruction(0xbc, 1, 3, 0, 0),
                 instruction(0x54, 1, 0, 0, access),
@@ -103,7 +103,7 @@ fn bpf<T>(command: libc::c_int, arguments: &T) -> io::Result<libc::c_long> {
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result) }
 }
 
-/// Puts the rules in force for the processes of a version 2 group. They end with the group.
+/// Attaches the rules to a cgroup v2. They are removed with the cgroup.
 pub(crate) fn attach(directory: &Path, rules: &[DeviceRule]) -> io::Result<()> {
     const LOAD: libc::c_int = 5;
     const ATTACH: libc::c_int = 8;
@@ -120,7 +120,7 @@ pub(crate) fn attach(directory: &Path, rules: &[DeviceRule]) -> io::Result<()> {
         ..LoadArguments::default()
     };
     let loaded = libc::c_int::try_from(bpf(LOAD, &arguments)?).map_err(io::Error::other)?;
-    // SAFETY: the kernel has just made this descriptor for us.
+    // SAFETY: the kernel just created this descriptor, and nothing else owns it.
     let loaded = unsafe { OwnedFd::from_raw_fd(loaded) };
     let arguments = AttachArguments {
         target: group.as_raw_fd().unsigned_abs(),
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_kernel_keeps_the_rules() {
+    fn kernel_enforces_the_rules() {
         let Hierarchies { unified, .. } = detect(Path::new("stack-test-devices")).unwrap();
         let parent = unified.unwrap().parent;
         let group = Group(parent.with_file_name(format!("stack-test-devices-{}", std::process::id())));
@@ -159,7 +159,7 @@ mod tests {
             minor: Some(minor),
             access: access.to_owned(),
         };
-        // null and zero may be read and written, full only be read, urandom nothing.
+        // null and zero are readable and writable, full is read-only, and urandom is denied.
         attach(&group.0, &[rule(3, "rwm"), rule(5, "rwm"), rule(7, "r")]).unwrap();
         let line = format!(
             "echo $$ > {}/cgroup.procs; head -c1 /dev/zero >/dev/null && echo zero; head -c1 /dev/full >/dev/null && echo full; \

@@ -1,48 +1,45 @@
-//! Pure. The cgroup hierarchies of a host: version 2, version 1, or both (hybrid). From /proc/self/mountinfo (proc(5)) and
+//! Pure. A host's cgroup hierarchies: v2, v1 or both (hybrid). Parsed from /proc/self/mountinfo (proc(5)) and
 //! /proc/self/cgroup (cgroups(7)).
 
 use std::path::{Component, Path, PathBuf};
 
-/// One version 1 hierarchy.
+/// One cgroup v1 hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Legacy {
-    /// The controllers on it: `cpu`, `memory`, …
+    /// Its controllers: `cpu`, `memory`, …
     pub controllers: Vec<String>,
-    /// The directory that containers' groups go below, parents included.
+    /// The full path of the parent directory of containers' cgroups.
     pub parent: PathBuf,
-    /// Where it is mounted.
     pub mountpoint: PathBuf,
 }
 
-/// The version 2 hierarchy.
+/// The cgroup v2 hierarchy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Unified {
-    /// The directory that containers' groups go below, parents included.
+    /// The full path of the parent directory of containers' cgroups.
     pub parent: PathBuf,
-    /// Where it is mounted.
     pub mountpoint: PathBuf,
-    /// Version 1 hierarchies have the controllers; this one only groups processes.
+    /// The controllers are on v1 hierarchies, so this one only groups processes.
     pub bare: bool,
 }
 
 /// The hierarchies of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hierarchies {
-    /// By their order in mountinfo.
+    /// In mountinfo order.
     pub legacy: Vec<Legacy>,
-    /// At most one.
     pub unified: Option<Unified>,
 }
 
-/// Version 1 controllers that a container is accounted by. The others stay with the engine's own group.
-/// systemd in a container needs a group of its own in the hierarchy `name=systemd`.
+/// The v1 controllers in which a container gets its own cgroup. In the others, it stays in the engine's. systemd in a
+/// container needs its own cgroup in the `name=systemd` hierarchy.
 const USED: [&str; 9] = ["cpu", "cpuacct", "cpuset", "memory", "pids", "devices", "freezer", "blkio", "name=systemd"];
 
 fn unescape(text: &str) -> String {
     text.replace("\\040", " ").replace("\\011", "\t").replace("\\012", "\n").replace("\\134", "\\")
 }
 
-/// The group of this process in the hierarchy with `controller`, or in version 2 when `None`.
+/// This process's cgroup in the hierarchy with `controller`, or in v2 if `None`.
 fn own_group<'a>(own: &'a str, controller: Option<&str>) -> &'a str {
     own.lines()
         .find_map(|line| {
@@ -57,22 +54,22 @@ fn own_group<'a>(own: &'a str, controller: Option<&str>) -> &'a str {
         .unwrap_or("/")
 }
 
-/// Where containers' groups go in one hierarchy.
+/// The parent directory of containers' cgroups in one hierarchy.
 fn place(mountpoint: &Path, root: &str, own: &str, parent: &Path, below_own: bool) -> PathBuf {
-    // A bind mount of a part of the hierarchy shows paths without that part.
+    // If only a subtree of the hierarchy is mounted, paths are relative to that subtree.
     let own = own.strip_prefix(root.trim_end_matches('/')).unwrap_or(own);
     let mut directory = mountpoint.to_owned();
     if parent.is_relative() || below_own {
         directory.push(own.trim_start_matches('/'));
     }
-    // Nothing above the hierarchy can be named.
+    // Drop `..` so that the path cannot escape the hierarchy.
     directory.extend(parent.components().filter(|component| matches!(component, Component::Normal(_))));
     directory
 }
 
-/// Reads what the two files say. A relative `parent` is below the groups of this process; an absolute one is below the
-/// hierarchy's root, except in a hybrid host's version 2 hierarchy, where it is always below the group of this process,
-/// so that killing that group reaches the containers too.
+/// Parses the two files. A relative `parent` is under this process's cgroups. An absolute one is under the hierarchy's
+/// root, except in a hybrid host's v2 hierarchy: there it is always under this process's cgroup, so that killing that
+/// cgroup also kills the containers.
 #[must_use]
 pub fn read(mountinfo: &str, own: &str, parent: &Path) -> Hierarchies {
     let mut found = Hierarchies::default();
@@ -116,13 +113,13 @@ pub fn read(mountinfo: &str, own: &str, parent: &Path) -> Hierarchies {
 }
 
 impl Hierarchies {
-    /// The same with containers' groups below another parent. `is_managed`: systemd keeps the hierarchies, and what is not below
-    /// a group of the daemon's own is not ours to make.
+    /// The same hierarchies with another parent for containers' cgroups. `is_managed` means that systemd owns the
+    /// hierarchies, so we may only create cgroups under the daemon's.
     #[must_use]
     pub fn below(&self, parent: Option<&str>, is_managed: bool) -> Self {
         let mut found = self.clone();
         let Some(parent) = parent.map(Path::new) else { return found };
-        // Nothing above the place can be named.
+        // Drop `..` so that the path cannot escape the base.
         let names = || parent.components().filter(|component| matches!(component, Component::Normal(_)));
         let is_absolute = parent.is_absolute() && !is_managed;
         for legacy in &mut found.legacy {
@@ -140,14 +137,13 @@ impl Hierarchies {
         found
     }
 
-    /// The version 1 hierarchy that has `controller`.
+    /// The v1 hierarchy that has `controller`.
     #[must_use]
     pub fn legacy_with(&self, controller: &str) -> Option<&Legacy> {
         self.legacy.iter().find(|legacy| legacy.controllers.iter().any(|name| name == controller))
     }
 
-    /// The path of a container's groups within the hierarchies that have controllers, e.g. `/stack/web`, where it is the
-    /// same in all of them.
+    /// A container's cgroup path, e.g. `/stack/web`, if it is the same in all hierarchies that have controllers.
     #[must_use]
     pub fn common_path(&self, cgroups: &stack_shim::launch::Cgroups) -> Option<String> {
         let unified = self.unified.as_ref().filter(|unified| !unified.bare).map(|unified| &unified.mountpoint);
@@ -164,7 +160,7 @@ impl Hierarchies {
         is_same.then(|| format!("/{}", first.display()))
     }
 
-    /// For people: `v1`, `v2`, `hybrid` or `none`.
+    /// For display: `v1`, `v2`, `hybrid` or `none`.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         match (self.legacy.is_empty(), &self.unified) {
@@ -215,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_s_own_parent_is_below_ours_or_below_the_root() {
+    fn custom_parent_is_under_the_engine_cgroup_or_the_root() {
         let own = "4:memory:/daemon\n0::/daemon\n";
         let found = read(HYBRID, own, Path::new("/stack"));
         let memory = |found: &Hierarchies| found.legacy_with("memory").unwrap().parent.display().to_string();
@@ -226,7 +222,7 @@ mod tests {
         assert_eq!(unified(&relative), "/sys/fs/cgroup/unified/daemon/stack/team/a");
         let absolute = found.below(Some("/team"), false);
         assert_eq!(memory(&absolute), "/sys/fs/cgroup/memory/team");
-        // Killing the daemon's group reaches the containers on such a host, so they stay below it there.
+        // On a hybrid host, killing the daemon's cgroup must kill the containers, so they stay under it.
         assert_eq!(unified(&absolute), "/sys/fs/cgroup/unified/daemon/stack/team");
         assert_eq!(memory(&found.below(Some("/team"), true)), "/sys/fs/cgroup/memory/stack/team");
         assert_eq!(memory(&found.below(Some("../../../etc"), false)), "/sys/fs/cgroup/memory/stack/etc");
@@ -237,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_parent_cannot_climb() {
+    fn parent_cannot_escape_the_hierarchy() {
         let found = read("30 20 0:26 / /sys/fs/cgroup rw - cgroup2 c rw\n", "0::/x\n", Path::new("../../etc"));
         assert_eq!(found.unified.unwrap().parent, Path::new("/sys/fs/cgroup/x/etc"));
     }

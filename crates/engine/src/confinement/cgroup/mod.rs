@@ -1,4 +1,4 @@
-//! Control groups of version 1, version 2 or both. `hierarchies` and `plan` decide, this file acts.
+//! Cgroups v1, v2 or hybrid. `hierarchies` and `plan` hold the pure logic; this file applies it.
 
 mod device_program;
 mod hierarchies;
@@ -15,110 +15,75 @@ pub use plan::{DeviceRule, Plan, Write, plan, plan_change};
 use stack_shim::launch::Cgroups;
 pub use statistics::{CpuTimes, DeviceTraffic, InterfaceTraffic, Statistics, Throttled, pids, statistics};
 
-/// Controllers that version 2 groups pass on to containers.
+/// The v2 controllers that are delegated to containers.
 const CONTROLLERS: [&str; 5] = ["cpu", "cpuset", "io", "memory", "pids"];
-/// How much time real-time processes may have in each period, in microseconds (version 1).
+/// The real-time CPU time per period, in microseconds (v1).
 const RUNTIME: &str = "cpu.rt_runtime_us";
-/// That period.
+/// The real-time period.
 const PERIOD: &str = "cpu.rt_period_us";
-/// How long groups may take to become empty after everything in them was killed.
+/// How long to wait for cgroups to empty after their processes were killed.
 const EMPTYING: Duration = Duration::from_secs(10);
 
-/// Why groups could not be made or removed.
+/// An error creating or removing cgroups.
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
-    /// The host's hierarchies could not be found.
     #[error("could not read {path}")]
-    Detect {
-        /// Its path.
-        path: &'static str,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A group could not be made.
-    #[error("could not make the control group {path}")]
-    Make {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A limit was refused.
-    #[error("the kernel does not take `{text}` for {path}")]
-    Write {
-        /// Its path.
-        path: PathBuf,
-        /// The text as it was given.
-        text: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The device rules were refused.
-    #[error("could not put the device rules in force for {path}")]
-    Devices {
-        /// Which group.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A group still has processes, or cannot be removed.
-    #[error("could not remove the control group {path}")]
-    Remove {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    Detect { path: &'static str, source: io::Error },
+    #[error("could not create the cgroup {path}")]
+    Make { path: PathBuf, source: io::Error },
+    #[error("the kernel rejected `{text}` for {path}")]
+    Write { path: PathBuf, text: String, source: io::Error },
+    #[error("could not apply the device rules to {path}")]
+    Devices { path: PathBuf, source: io::Error },
+    #[error("could not remove the cgroup {path}")]
+    Remove { path: PathBuf, source: io::Error },
 }
 
 impl CgroupError {
-    /// Whether the kernel refused a value, so that the same attempt can never succeed.
+    /// Whether the kernel rejected a value, so that a retry cannot succeed.
     #[must_use]
     pub fn is_refused_value(&self) -> bool {
         matches!(self, Self::Write { source, .. } if matches!(source.raw_os_error(), Some(libc::EINVAL | libc::ERANGE)))
     }
 }
 
-/// What a container has used.
+/// A container's resource usage.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
 pub struct Usage {
-    /// Processor time in nanoseconds.
+    /// CPU time in nanoseconds.
     pub cpu_nanoseconds: u64,
     /// Memory in bytes, page cache included.
     pub memory_bytes: u64,
-    /// The limit of the memory in bytes, if there is one.
+    /// The memory limit in bytes, if any.
     pub memory_limit_bytes: Option<u64>,
     /// Processes and threads.
     pub pids: u64,
 }
 
-/// Finds the hierarchies of this host.
-///
-/// # Errors
-/// When /proc cannot be read.
+/// Detects this host's hierarchies from /proc.
 pub fn detect(parent: &Path) -> Result<Hierarchies, CgroupError> {
     let read_file =
         |path: &'static str| fs::read_to_string(path).map_err(|source| CgroupError::Detect { path, source });
     Ok(read(&read_file("/proc/self/mountinfo")?, &read_file("/proc/self/cgroup")?, parent))
 }
 
-/// Where the groups of a container go that wants them below a parent of its own.
+/// The hierarchies for a container with a custom cgroup parent.
 #[must_use]
 pub fn place(hierarchies: &Hierarchies, parent: Option<&str>) -> Hierarchies {
-    // As sd_booted(3) has it.
+    // The same check as sd_booted(3).
     hierarchies.below(parent, Path::new("/run/systemd/system").is_dir())
 }
 
-/// Whether containers can have time as real-time processes: of version 1, where the kernel counts it.
+/// Whether containers can get real-time CPU time, which needs v1 and kernel support.
 #[must_use]
 pub fn has_realtime(hierarchies: &Hierarchies) -> bool {
     hierarchies.legacy_with("cpu").is_some_and(|legacy| legacy.mountpoint.join(RUNTIME).exists())
 }
 
-/// Makes groups and writes limits. Returns notes about limits that this host cannot keep.
+/// Creates the cgroups and writes the limits. Returns warnings about limits that this host cannot enforce.
 ///
 /// # Errors
-/// The first thing that the kernel refused. What was made until then is for [`remove`].
+/// Stops at the first kernel error. The caller cleans up with [`remove`].
 pub fn make(plan: &Plan) -> Result<Vec<String>, CgroupError> {
     let mut notes = Vec::new();
     for directory in &plan.delegating {
@@ -141,11 +106,11 @@ pub fn make(plan: &Plan) -> Result<Vec<String>, CgroupError> {
     for write in &plan.writes {
         match fs::write(&write.path, &write.text) {
             Ok(()) if is_discarded(&write.path, &write.text) => {
-                notes.push("this kernel ignores memory reservations with version 1 control groups".to_owned());
+                notes.push("this kernel ignores memory reservations with cgroup v1".to_owned());
             }
             Ok(()) => {}
             Err(error) if write.optional && error.kind() == io::ErrorKind::NotFound => {
-                notes.push(format!("this kernel has no {}: that limit is not in force", write.path.display()));
+                notes.push(format!("this kernel has no {}: that limit is not enforced", write.path.display()));
             }
             Err(source) => {
                 return Err(CgroupError::Write { path: write.path.clone(), text: write.text.clone(), source });
@@ -155,7 +120,7 @@ pub fn make(plan: &Plan) -> Result<Vec<String>, CgroupError> {
     Ok(notes)
 }
 
-/// Some kernels accept a soft limit and keep none. Others round it down to whole pages.
+/// Detects kernels that accept a soft limit but discard it. Others round it down to whole pages.
 fn is_discarded(path: &Path, written: &str) -> bool {
     let bytes = |text: &str| text.trim().parse::<u64>().ok();
     path.ends_with("memory.soft_limit_in_bytes")
@@ -170,7 +135,7 @@ fn make_directory(path: &Path) -> Result<(), CgroupError> {
     fs::create_dir_all(path).map_err(|source| CgroupError::Make { path: path.to_owned(), source })
 }
 
-/// Passes on what can be passed on. What cannot is noticed when a limit needs it, with the file's name.
+/// Enables the available controllers for child cgroups. A missing one is reported, by file name, when a limit needs it.
 fn delegate(directory: &Path) {
     let available = fs::read_to_string(directory.join("cgroup.controllers")).unwrap_or_default();
     for controller in CONTROLLERS.iter().filter(|name| available.split_whitespace().any(|other| other == **name)) {
@@ -178,7 +143,7 @@ fn delegate(directory: &Path) {
     }
 }
 
-/// A version 1 set of processors starts empty, and nothing can run in it until it is filled.
+/// A v1 cpuset starts empty, and nothing can run in it until it is populated.
 fn inherit_cpuset(directory: &Path) -> Result<(), CgroupError> {
     for name in ["cpuset.cpus", "cpuset.mems"] {
         let path = directory.join(name);
@@ -195,12 +160,12 @@ fn inherit_cpuset(directory: &Path) -> Result<(), CgroupError> {
     Ok(())
 }
 
-/// Which part of each period, in millionths, the real-time processes of a group may have.
+/// A cgroup's real-time share of each period, in millionths.
 fn realtime_share(directory: &Path) -> u64 {
     let number = |name: &str| fs::read_to_string(directory.join(name)).ok()?.trim().parse::<i64>().ok();
     match (number(RUNTIME), number(PERIOD)) {
         (Some(runtime), Some(period)) => plan::realtime_share(
-            // Less than nothing is all that there is.
+            // A negative value means unlimited.
             u64::try_from(runtime).unwrap_or(u64::MAX),
             u64::try_from(period).unwrap_or(1),
         ),
@@ -208,10 +173,10 @@ fn realtime_share(directory: &Path) -> u64 {
     }
 }
 
-/// A group has no time for real-time processes until it is given some, and those below it have no more than that together.
-/// Gives those above a container's as much as is needed.
+/// Raises the real-time budget of a container's ancestors as needed. A cgroup starts with none, and its children's
+/// budgets cannot exceed its own in total.
 fn provide_realtime(directory: &Path, child: &Path, share: u64) -> Result<(), CgroupError> {
-    // The hierarchy's root has what the administrator of the host says.
+    // Leave the hierarchy's root as the administrator configured it.
     let Some(parent) = directory.parent().filter(|parent| parent.join(RUNTIME).exists()) else { return Ok(()) };
     let others = children(directory).into_iter().filter(|other| other != child);
     let needed = others.map(|other| realtime_share(&other)).fold(share, u64::saturating_add);
@@ -238,7 +203,7 @@ fn processes(directory: &Path) -> Vec<i32> {
         .collect()
 }
 
-/// Which of the usual limits this host cannot set: the kernel has no controller for them, or keeps it from us.
+/// The standard limits that this host cannot set, because the controller is missing or not delegated to us.
 #[must_use]
 pub fn missing_limits(hierarchies: &Hierarchies) -> Vec<&'static str> {
     let unified = hierarchies.unified.as_ref().filter(|unified| !unified.bare);
@@ -250,19 +215,19 @@ pub fn missing_limits(hierarchies: &Hierarchies) -> Vec<&'static str> {
     ["memory", "cpu", "cpuset", "pids"].into_iter().filter(is_missing).collect()
 }
 
-/// Kills every process in a container's groups and the groups below them.
+/// Kills every process in a container's cgroups and their descendants.
 pub fn kill_all(cgroups: &Cgroups) {
     for directory in directories(cgroups) {
         kill_below(directory);
     }
-    // What is frozen by version 1 ends only when it is let go on.
+    // Processes frozen by v1 only die once they are thawed.
     if let Some((path, words)) = freezer(cgroups) {
         let _ = fs::write(path, words[0]);
     }
 }
 
 fn kill_below(directory: &Path) {
-    // Where the kernel has this file it leaves no gap for a process that forks; else every round kills what it sees.
+    // `cgroup.kill` does not race with fork. Without it, each round kills the processes that it sees.
     if fs::write(directory.join("cgroup.kill"), "1").is_ok() {
         return;
     }
@@ -270,7 +235,7 @@ fn kill_below(directory: &Path) {
         kill_below(&child);
     }
     for pid in processes(directory) {
-        // A process that is gone needs no signal.
+        // The process may have exited already.
         let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGKILL);
     }
 }
@@ -278,7 +243,7 @@ fn kill_below(directory: &Path) {
 fn children(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory)
         .map(|entries| {
-            // The kernel says with each name what it is; asking for each of the dozens of files took longer than the rest.
+            // Use the type from the directory entry: a stat of each of the dozens of files dominated the cost.
             let directories =
                 entries.filter_map(Result::ok).filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
             directories.map(|entry| entry.path()).collect()
@@ -286,10 +251,10 @@ fn children(directory: &Path) -> Vec<PathBuf> {
         .unwrap_or_default()
 }
 
-/// Kills what is left in a container's groups and removes them, with the groups that it made below.
+/// Kills the remaining processes in a container's cgroups and removes them, including any child cgroups.
 ///
 /// # Errors
-/// The last refusal; everything was tried.
+/// Tries all of them and returns the last error.
 pub fn remove(cgroups: &Cgroups) -> Result<(), CgroupError> {
     let deadline = Instant::now() + EMPTYING;
     let mut result = Ok(());
@@ -307,7 +272,7 @@ fn remove_tree(directory: &Path, deadline: Instant) -> io::Result<()> {
         match fs::remove_dir(directory) {
             Ok(()) => return Ok(()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            // It has groups below it, or processes on their way out keep it busy for a moment; others are killed.
+            // The cgroup has children or processes. Exiting ones keep it busy briefly; the others are killed.
             Err(error) if error.raw_os_error() == Some(libc::EBUSY) && Instant::now() < deadline => {
                 let children = children(directory);
                 if !children.is_empty() {
@@ -325,8 +290,8 @@ fn remove_tree(directory: &Path, deadline: Instant) -> io::Result<()> {
     }
 }
 
-/// Where a container's processes can be frozen, and how: the freezer of version 1 where the host has it, or version 2. Not
-/// both: what the one has frozen the other does not let go.
+/// The freezer file and its values: v1 if the host has it, otherwise v2. Never both, since one cannot thaw what the
+/// other froze.
 fn freezer(cgroups: &Cgroups) -> Option<(PathBuf, [&'static str; 2])> {
     let legacy = cgroups.joined.iter().map(|directory| directory.join("freezer.state"));
     let legacy = legacy.filter(|path| path.exists()).map(|path| (path, ["THAWED", "FROZEN"]));
@@ -334,12 +299,12 @@ fn freezer(cgroups: &Cgroups) -> Option<(PathBuf, [&'static str; 2])> {
     legacy.chain(unified.filter(|(path, _)| path.exists())).next()
 }
 
-/// Freezes a container's processes, or lets them go on. Returns when it is so.
+/// Freezes or thaws a container's processes, and waits until that has taken effect.
 ///
 /// # Errors
-/// When the host cannot, or the processes do not come to rest in time.
+/// Fails if the host has no freezer, or on timeout.
 pub fn freeze(cgroups: &Cgroups, frozen: bool) -> io::Result<()> {
-    let unsupported = || io::Error::new(io::ErrorKind::Unsupported, "this host has no freezer for control groups");
+    let unsupported = || io::Error::new(io::ErrorKind::Unsupported, "this host has no cgroup freezer");
     let (path, words) = freezer(cgroups).ok_or_else(unsupported)?;
     fs::write(&path, words[usize::from(frozen)])?;
     let deadline = Instant::now() + EMPTYING;
@@ -347,7 +312,7 @@ pub fn freeze(cgroups: &Cgroups, frozen: bool) -> io::Result<()> {
     while is_frozen(cgroups) != frozen {
         if Instant::now() >= deadline {
             let _ = fs::write(&path, words[usize::from(!frozen)]);
-            return Err(io::Error::new(io::ErrorKind::TimedOut, "its processes do not come to rest"));
+            return Err(io::Error::new(io::ErrorKind::TimedOut, "its processes did not freeze in time"));
         }
         std::thread::sleep(pause);
         pause = (pause * 2).min(Duration::from_millis(20));
@@ -366,16 +331,16 @@ pub fn is_frozen(cgroups: &Cgroups) -> bool {
     events.lines().any(|line| line == "frozen 1")
 }
 
-/// Changes the limits of groups that are there.
+/// Updates the limits of existing cgroups.
 ///
 /// # Errors
-/// The first limit that the kernel refuses; those before it are in force.
+/// Returns the first limit that the kernel rejects. Earlier ones stay applied.
 pub fn change(plan: &Plan) -> Result<(), CgroupError> {
     if let Some(realtime) = &plan.realtime {
         provide_realtime(&realtime.parent, &realtime.directory, realtime.share)?;
     }
     let mut writes: Vec<&Write> = plan.writes.iter().collect();
-    // A limit may not be below or above another that is still the old one, so the order that works is found by trying.
+    // Some limits are constrained by others that still have their old value, so retry to find a working order.
     let mut refused = None;
     while !writes.is_empty() {
         let before = writes.len();
@@ -401,7 +366,7 @@ fn number(path: &Path) -> Option<u64> {
     fs::read_to_string(path).ok()?.trim().parse().ok()
 }
 
-/// What a container uses now. What the host does not account is zero.
+/// A container's current usage. Values that the host does not account are zero.
 #[must_use]
 pub fn usage(cgroups: &Cgroups) -> Usage {
     let mut usage = Usage::default();
@@ -417,7 +382,7 @@ pub fn usage(cgroups: &Cgroups) -> Usage {
         for (current, limit) in [("memory.usage_in_bytes", "memory.limit_in_bytes"), ("memory.current", "memory.max")] {
             if let Some(bytes) = number(&directory.join(current)) {
                 usage.memory_bytes = bytes;
-                // Version 1 says "none" with the largest multiple of the page size.
+                // Cgroup v1 reports "unlimited" as the largest multiple of the page size.
                 usage.memory_limit_bytes = number(&directory.join(limit)).filter(|&bytes| bytes < u64::MAX >> 2);
             }
         }

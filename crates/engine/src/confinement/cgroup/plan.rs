@@ -1,4 +1,4 @@
-//! Pure. The groups of a container, and the content of their files.
+//! Pure. A container's cgroups and the values to write to their files.
 
 use std::path::{Path, PathBuf};
 
@@ -10,45 +10,43 @@ use crate::config::{BlkioLimit, Resources};
 /// One file to write.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Write {
-    /// Its path.
     pub path: PathBuf,
-    /// The text as it was given.
     pub text: String,
-    /// Kernels and hosts without this file do without; the limit is then not in force, and the engine notes it.
+    /// If the file is missing, the limit is skipped with a warning.
     pub optional: bool,
 }
 
-/// What is made for one container.
+/// The cgroup setup for one container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// Version 1 `cpuset` directories, whose files must be filled from their parents' first.
+    /// The v1 `cpuset` directories, which must first inherit their parents' values.
     pub cpusets: Vec<PathBuf>,
-    /// The version 1 group that must have time for real-time processes, before the container's below it can.
+    /// The v1 parent cgroup that needs a real-time budget before the container can get one.
     pub realtime: Option<Realtime>,
-    /// Version 2 directories, from the top, where the controllers are passed on.
+    /// The v2 directories in which to enable controllers, top down.
     pub delegating: Vec<PathBuf>,
-    /// Directories, parents included where they are missing.
+    /// Directories to create, with any missing parents.
     pub directories: Vec<PathBuf>,
-    /// The version 2 group that gets device rules as a program, where no version 1 hierarchy keeps them.
+    /// The v2 cgroup that gets the device rules as a BPF program, if no v1 hierarchy enforces them.
     pub device_program: Option<(PathBuf, Vec<DeviceRule>)>,
     /// Files, in order.
     pub writes: Vec<Write>,
-    /// What the shim is told.
+    /// The cgroups to pass to the shim.
     pub cgroups: Cgroups,
 }
 
-/// Time for real-time processes that a container needs.
+/// A container's real-time CPU budget.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Realtime {
-    /// The group above its own.
+    /// The parent cgroup.
     pub parent: PathBuf,
-    /// Its own.
+    /// The container's cgroup.
     pub directory: PathBuf,
-    /// Of each period, in millionths.
+    /// The share of each period, in millionths.
     pub share: u64,
 }
 
-/// The kernel's period for real-time processes, in microseconds.
+/// The kernel's default real-time period, in microseconds.
 pub(super) const REALTIME_PERIOD: u64 = 1_000_000;
 
 /// The share of a period, in millionths.
@@ -56,21 +54,21 @@ pub(super) fn realtime_share(runtime: u64, period: u64) -> u64 {
     runtime.saturating_mul(REALTIME_PERIOD).div_ceil(period.max(1))
 }
 
-/// A device that a container may use. The rules are allowances; everything else is denied.
+/// A device that a container may use. Everything that no rule allows is denied.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DeviceRule {
     /// `c`, `b` or `a` for all.
     pub kind: char,
-    /// `None` is any.
+    /// `None` matches any.
     pub major: Option<u64>,
-    /// `None` is any.
+    /// `None` matches any.
     pub minor: Option<u64>,
     /// Any of `r`, `w`, `m`.
     pub access: String,
 }
 
 impl DeviceRule {
-    /// As the version 1 files take it.
+    /// The rule in the format of the v1 files.
     #[must_use]
     pub fn text(&self) -> String {
         if self.kind == 'a' {
@@ -81,25 +79,25 @@ impl DeviceRule {
     }
 }
 
-/// The period of the processor quota, in microseconds.
+/// The CPU quota period, in microseconds.
 const PERIOD: u64 = 100_000;
 
-/// Weights: version 1 shares from 2 to 262144 onto version 2 weights from 1 to 10000, as runc converts them.
+/// Converts v1 shares (2 to 262144) to a v2 weight (1 to 10000), like runc.
 fn weight(shares: u64) -> u64 {
     1 + (shares.clamp(2, 262_144) - 2) * 9999 / 262_142
 }
 
-/// Weights of block devices, from 10 to 1000 onto version 2's from 1 to 10000, as runc converts them.
+/// Converts a block I/O weight (10 to 1000) to a v2 weight (1 to 10000), like runc.
 fn io_weight(weight: u16) -> u64 {
     1 + (u64::from(weight).clamp(10, 1000) - 10) * 9999 / 990
 }
 
 fn quota(millis: u64) -> u64 {
-    // The kernel takes no less than a thousandth of a second.
+    // The kernel's minimum is one millisecond.
     (millis.saturating_mul(PERIOD) / 1000).max(1000)
 }
 
-/// Quota, if there is one, and period of the processors' time, in microseconds.
+/// The CPU quota, if any, and period, in microseconds.
 fn processor_time(resources: &Resources) -> Option<(Option<u64>, u64)> {
     if let Some(millis) = resources.cpu_limit_millis {
         return Some((Some(quota(millis)), PERIOD));
@@ -108,7 +106,7 @@ fn processor_time(resources: &Resources) -> Option<(Option<u64>, u64)> {
     (quota.is_some() || period.is_some()).then(|| (quota, period.unwrap_or(PERIOD)))
 }
 
-/// What container `name` gets.
+/// Plans the cgroups of container `name`.
 #[must_use]
 pub fn plan(hierarchies: &Hierarchies, name: &str, resources: &Resources, devices: &[DeviceRule]) -> Plan {
     let mut plan = Plan::default();
@@ -154,8 +152,8 @@ pub fn plan(hierarchies: &Hierarchies, name: &str, resources: &Resources, device
     plan
 }
 
-/// What is written to change the limits of container `name`, which has its groups: also where a limit is taken away that
-/// a new group would not have. Its devices stay as they are.
+/// Plans a limit update for the existing cgroups of container `name`, including resets of removed limits. Device rules
+/// are unchanged.
 #[must_use]
 pub fn plan_change(hierarchies: &Hierarchies, name: &str, resources: &Resources) -> Plan {
     let all = DeviceRule { kind: 'a', major: None, minor: None, access: String::new() };
@@ -233,7 +231,7 @@ fn unified_writes(directory: &Path, resources: &Resources, writes: &mut Vec<Writ
         };
         write("io.max", format!("{} {what}={}", throttle.device, throttle.rate), false);
     }
-    // Version 2 has neither.
+    // Cgroup v2 supports neither.
     if resources.swappiness.is_some() {
         write("memory.swappiness", String::new(), true);
     }
@@ -298,7 +296,7 @@ fn legacy_writes(
     }
     if has("blkio") {
         if let Some(weight) = resources.blkio_weight {
-            // The file of the scheduler that is the only one to keep weights.
+            // Only the BFQ scheduler supports weights.
             write("blkio.bfq.weight", weight.to_string(), true);
         }
         for own in &resources.blkio_device_weights {
@@ -398,7 +396,7 @@ mod tests {
         /c/devices/stack/web/devices.allow = c 1:3 rwm
         /c/devices/stack/web/devices.allow = b *:* m
         ");
-        // Changed limits leave the devices alone, and take away what is not limited any more.
+        // An update leaves the devices alone and resets removed limits.
         let lifted = Resources { pids: None, memory_and_swap_bytes: Some(u64::MAX), ..limits() };
         let changed = plan_change(&hierarchies, "web", &lifted);
         insta::assert_snapshot!(texts(&changed).join("\n"), @r"
@@ -410,7 +408,7 @@ mod tests {
         /c/pids/stack/web/pids.max = max
         /c/memory/stack/web/memory.memsw.limit_in_bytes = -1
         ");
-        // An update may ask for a set of processors later.
+        // A later update may set a cpuset.
         let unlimited = plan(&hierarchies, "web", &Resources::default(), &[]);
         assert_eq!(unlimited.cpusets.len(), 1);
         assert_eq!(unlimited.directories.len(), 6);

@@ -1,4 +1,4 @@
-//! Statistics of a container from the kernel: its groups and its network namespace.
+//! A container's statistics, read from its cgroups and its network namespace.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -9,83 +9,74 @@ use stack_shim::launch::Cgroups;
 
 use super::{directories, number, processes};
 
-/// What a container has used until now. What the host does not count is zero or absent.
+/// A container's usage so far. Values that the host does not account are zero or absent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Statistics {
-    /// Processor time in nanoseconds: of all, in the program's code, and in the kernel.
     pub cpu: CpuTimes,
-    /// How often, and for how long in nanoseconds, its processors were withheld by its limit, of so many periods.
+    /// CPU throttling.
     pub throttled: Throttled,
     /// Memory in bytes, page cache included.
     pub memory_bytes: u64,
-    /// The most that it was, where the host counts it.
+    /// Peak memory usage, if the host tracks it.
     pub memory_most_bytes: Option<u64>,
-    /// The limit of the memory in bytes, if there is one.
+    /// The memory limit in bytes, if any.
     pub memory_limit_bytes: Option<u64>,
-    /// How often the limit was met, where the host counts it.
+    /// How often the limit was hit, if the host tracks it.
     pub memory_failures: Option<u64>,
-    /// The kernel's own table of the memory.
+    /// The kernel's detailed memory statistics.
     pub memory: BTreeMap<String, u64>,
     /// Processes and threads.
     pub pids: u64,
-    /// The limit of these, if there is one.
+    /// The limit on processes and threads, if any.
     pub pids_limit: Option<u64>,
-    /// Of each block device.
+    /// I/O per block device.
     pub devices: Vec<DeviceTraffic>,
-    /// Of each network interface but the loopback, by its name inside.
+    /// Traffic per network interface except loopback, by its name in the container.
     pub interfaces: BTreeMap<String, InterfaceTraffic>,
 }
 
-/// Processor time in nanoseconds.
+/// CPU time in nanoseconds.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct CpuTimes {
-    /// All.
     pub total: u64,
-    /// In its programs.
     pub user: u64,
-    /// In the kernel for them.
     pub system: u64,
 }
 
-/// What a limit of processors has withheld.
+/// CPU throttling statistics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct Throttled {
-    /// Periods.
     pub periods: u64,
-    /// Those in which the limit was met.
+    /// Periods in which the limit was hit.
     pub throttled_periods: u64,
-    /// For so long in all, in nanoseconds.
+    /// Total throttled time, in nanoseconds.
     pub time: u64,
 }
 
-/// What passed between a container and a block device.
+/// A container's I/O on one block device.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct DeviceTraffic {
-    /// Of the device.
     pub major: u64,
-    /// Of the device.
     pub minor: u64,
-    /// Read.
     pub read_bytes: u64,
-    /// Written.
     pub write_bytes: u64,
-    /// Requests that read.
+    /// Number of read requests.
     pub reads: u64,
-    /// Requests that write.
+    /// Number of write requests.
     pub writes: u64,
 }
 
-/// What passed by a network interface, as the container sees it.
+/// Traffic on a network interface, from the container's point of view.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct InterfaceTraffic {
-    /// Bytes, packets, errors and losses, received.
+    /// Received bytes, packets, errors and drops.
     pub received: [u64; 4],
-    /// The same, sent.
+    /// Sent bytes, packets, errors and drops.
     pub sent: [u64; 4],
 }
 
-/// Reads everything. `pid` is the container's first process, in whose network namespace the interfaces are; `None` where that
-/// is not its own.
+/// Reads all statistics. `pid` is the container's first process, used to find its interfaces; `None` if it shares a
+/// network namespace.
 #[must_use]
 pub fn statistics(cgroups: &Cgroups, pid: Option<i32>) -> Statistics {
     let mut found = Statistics::default();
@@ -107,7 +98,7 @@ pub fn statistics(cgroups: &Cgroups, pid: Option<i32>) -> Statistics {
 #[must_use]
 pub fn pids(cgroups: &Cgroups) -> Vec<i32> {
     let mut all: Vec<i32> = Vec::new();
-    // Each hierarchy has all of them; groups that the container made below its own count, too.
+    // Every hierarchy lists all processes, so read one, including the container's child cgroups.
     if let Some(directory) = directories(cgroups).next() {
         let mut folders = vec![directory.clone()];
         while let Some(folder) = folders.pop() {
@@ -159,7 +150,7 @@ fn read_memory(directory: &Path, found: &mut Statistics) {
         let Some(bytes) = number(&directory.join(current)) else { continue };
         found.memory_bytes = bytes;
         found.memory_most_bytes = number(&directory.join(most));
-        // Version 1 says "none" with the largest multiple of the page size.
+        // Cgroup v1 reports "unlimited" as the largest multiple of the page size.
         found.memory_limit_bytes = number(&directory.join(limit)).filter(|&bytes| bytes < u64::MAX >> 2);
         found.memory_failures = (!failures.is_empty()).then(|| number(&directory.join(failures))).flatten();
         found.memory = table(&directory.join("memory.stat"));
@@ -214,7 +205,7 @@ fn read_devices(directory: &Path, found: &mut Statistics) {
     }));
 }
 
-/// The table of /proc/PID/net/dev (proc(5)).
+/// Parses /proc/PID/net/dev (proc(5)).
 fn interfaces(text: &str) -> BTreeMap<String, InterfaceTraffic> {
     let one = |line: &str| {
         let (name, counts) = line.split_once(':')?;
@@ -230,7 +221,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn interfaces_as_the_kernel_tells_them() {
+    fn interface_statistics_are_parsed() {
         let text = "Inter-|   Receive  |  Transmit\n face |bytes packets errs drop fifo frame compressed multicast|bytes\n\
                     lo: 1 1 0 0 0 0 0 0 1 1 0 0 0 0 0 0\n  eth0: 10 2 3 4 0 0 0 0 50 6 7 8 0 0 0 0\n";
         let found = interfaces(text);

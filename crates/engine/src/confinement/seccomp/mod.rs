@@ -1,5 +1,5 @@
-//! System call filters. `profile` decides, `program` compiles with the numbers of `table`, and this file stores the result for
-//! the shim.
+//! Seccomp filters. `profile` selects the rules, `program` compiles them with the numbers from `table`, and this file
+//! caches the result for the shim.
 
 mod profile;
 mod program;
@@ -16,36 +16,27 @@ use sha2::{Digest, Sha256};
 use stack_durable::Replacement;
 use stack_faults::crash_point;
 
-/// Why a filter could not be made.
+/// An error building a filter.
 #[derive(Debug, thiserror::Error)]
 pub enum FilterError {
-    /// The profile.
     #[error(transparent)]
     Profile(#[from] ProfileError),
-    /// The kernel would not take it.
+    /// The program exceeds the kernel's size limit.
     #[error(
-        "the seccomp profile has more rules than a kernel takes in one filter: put calls with the same action into fewer rules, with fewer conditions"
+        "the seccomp profile has too many rules for one kernel filter: merge calls with the same action into fewer \
+         rules, with fewer conditions"
     )]
     TooLong,
-    /// The compiled filter could not be kept.
-    #[error("could not keep the compiled seccomp filter at {path}")]
-    Keep {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
+    #[error("could not save the compiled seccomp filter to {path}")]
+    Keep { path: PathBuf, source: io::Error },
 }
 
-/// Changes with what is made of the same rules.
+/// The cache format version. Bump it when the same rules compile differently.
 const FORM: &str = "2";
-/// How a filter's file is called until it is whole.
+/// The prefix of a filter file that is still being written.
 const UNNAMED: &str = ".filter-";
 
-/// Takes away what a process that was killed had begun to write below `directory`.
-///
-/// # Errors
-/// When something of it cannot be removed.
+/// Removes partial files that a killed process left in `directory`.
 pub fn sweep(directory: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -60,13 +51,10 @@ pub fn sweep(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// The compiled filter's file below `directory`, compiled first if it is not there.
-///
-/// # Errors
-/// When it cannot be compiled or written.
+/// Returns the compiled filter's path in `directory`, compiling it on a cache miss.
 pub fn cached(directory: &Path, filter: &Filter) -> Result<PathBuf, FilterError> {
     let key = serde_json::to_vec(filter).map_err(ProfileError::Form)?;
-    // A newer engine may compile the same rules to something better.
+    // Include the format version, since a newer engine may compile the same rules better.
     let mut hash = Sha256::new();
     hash.update(FORM);
     hash.update(std::env::consts::ARCH);
@@ -106,11 +94,11 @@ mod tests {
     }
 
     #[test]
-    fn sockets_that_reach_beyond_the_container_are_refused() {
+    fn socket_families_that_escape_the_container_are_denied() {
         let place = tempfile::tempdir().unwrap();
         let filter = default_profile(capability::resolve(&[], &[], false).unwrap(), std::env::consts::ARCH);
         let bytes = fs::read(cached(place.path(), &filter).unwrap()).unwrap();
-        // A filter is for the thread that asks for it, and ends with it.
+        // A filter only applies to the thread that loads it.
         let (refused, disguised, newer) = std::thread::spawn(move || {
             let instruction = |bytes: &[u8]| libc::sock_filter {
                 code: u16::from_ne_bytes([bytes[0], bytes[1]]),
@@ -120,23 +108,22 @@ mod tests {
             };
             let mut filter: Vec<libc::sock_filter> = bytes.chunks_exact(8).map(instruction).collect();
             let program = libc::sock_fprog { len: filter.len().try_into().unwrap(), filter: filter.as_mut_ptr() };
-            // SAFETY: the kernel copies the program, which is there until the call returns.
+            // SAFETY: the kernel copies the program, which outlives the call.
             let set = unsafe {
                 libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
                     | libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program)
             };
             assert_eq!(set, 0, "{}", std::io::Error::last_os_error());
             let is_refused = |family: &i32| {
-                // SAFETY: it takes numbers alone. The descriptor is closed with the process.
+                // SAFETY: no pointers. The descriptor is closed when the process exits.
                 let socket = unsafe { libc::socket(*family, libc::SOCK_SEQPACKET, 0) };
                 socket < 0 && std::io::Error::last_os_error().raw_os_error() == Some(libc::EPERM)
             };
-            // The kernel takes the lower half of the argument alone.
-            // SAFETY: both take numbers alone.
+            // The kernel only uses the lower half of the argument. SAFETY: neither call takes pointers.
             let disguised =
                 unsafe { libc::syscall(libc::SYS_socket, i64::from(libc::AF_ALG) | 1 << 32, libc::SOCK_SEQPACKET, 0) };
             let disguised = (disguised, std::io::Error::last_os_error().raw_os_error());
-            // SAFETY: no kernel has such a call.
+            // SAFETY: no kernel has this system call.
             let newer = unsafe { libc::syscall(4000) };
             let newer = (newer, std::io::Error::last_os_error().raw_os_error());
             ((1..=44).filter(is_refused).collect::<Vec<i32>>(), disguised, newer)

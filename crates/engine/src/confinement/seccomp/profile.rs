@@ -7,40 +7,35 @@ use serde::{Deserialize, Serialize};
 
 use crate::confinement::capability::{self, Set};
 
-/// A filter before it is compiled.
+/// An uncompiled filter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Filter {
-    /// What happens to a call that no rule names.
+    /// The action for calls that match no rule.
     pub default: Action,
-    /// The rules.
     pub rules: Vec<Rule>,
 }
 
-/// What happens to a call.
+/// The action for a system call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum Action {
-    /// It is carried out.
     Allow,
-    /// It fails with this number.
+    /// Fail with this errno.
     Errno(i32),
-    /// It is carried out and logged.
+    /// Allow and log.
     Log,
-    /// A tracer decides.
+    /// Notify a tracer.
     Trace(u16),
-    /// The process gets SIGSYS.
+    /// Send SIGSYS.
     Trap,
-    /// The process is killed.
     KillProcess,
-    /// The thread is killed.
     KillThread,
 }
 
-/// Calls and what happens to them.
+/// An action for a set of system calls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rule {
-    /// By name. Those that this processor does not have are passed over.
+    /// Names that this architecture lacks are skipped.
     pub names: Vec<String>,
-    /// What happens.
     pub action: Action,
     /// All must hold.
     pub conditions: Vec<Condition>,
@@ -51,48 +46,37 @@ pub struct Rule {
 pub struct Condition {
     /// From 0 to 5.
     pub argument: u32,
-    /// How it is compared.
     pub comparison: Comparison,
-    /// The value.
     pub value: u64,
 }
 
 /// How an argument is compared.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Comparison {
-    /// Equal.
     Equal,
-    /// Not equal.
     NotEqual,
-    /// Less.
     Less,
-    /// Less or equal.
     LessOrEqual,
-    /// Greater.
     Greater,
-    /// Greater or equal.
     GreaterOrEqual,
     /// Equal under this mask.
     Masked(u64),
 }
 
-/// Why a profile cannot be used.
+/// An invalid seccomp profile.
 #[derive(Debug, thiserror::Error)]
 pub enum ProfileError {
-    /// It is not JSON of that form.
-    #[error("the seccomp profile is not in Docker's JSON form")]
+    #[error("the seccomp profile is not in Docker's JSON format")]
     Form(#[from] serde_json::Error),
-    /// An action or comparison that is unknown.
     #[error("the seccomp profile has an unknown {what} `{text}`")]
     Unknown {
         /// `action` or `comparison`.
         what: &'static str,
-        /// What it has.
         text: String,
     },
 }
 
-/// Allowed to every container.
+/// Allowed for every container.
 const ALLOWED: &str = "\
 _llseek _newselect accept accept4 access adjtimex alarm bind brk cachestat capget capset chdir chmod chown chown32 \
 clock_adjtime clock_adjtime64 clock_getres clock_getres_time64 clock_gettime clock_gettime64 clock_nanosleep \
@@ -129,7 +113,7 @@ timer_gettime64 timer_settime timer_settime64 timerfd_create timerfd_gettime tim
 timerfd_settime64 times tkill truncate truncate64 ugetrlimit umask uname unlink unlinkat uretprobe utime utimensat \
 utimensat_time64 utimes vfork vmsplice wait4 waitid waitpid write writev";
 
-/// Allowed to containers that have a capability.
+/// Allowed for containers that have the capability.
 const WITH_CAPABILITY: [(&str, &str); 13] = [
     ("BPF", "bpf"),
     ("DAC_READ_SEARCH", "open_by_handle_at"),
@@ -155,16 +139,16 @@ fn words(text: &str) -> Vec<String> {
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-/// Docker's default profile for a container with these capabilities, on the processor named as in uname(2).
+/// Docker's default profile for a container with these capabilities, on the architecture as named by uname(2).
 #[must_use]
 pub fn default_profile(capabilities: Set, processor: &str) -> Filter {
     let allow = |text: &str, conditions: Vec<Condition>| Rule { names: words(text), action: Action::Allow, conditions };
     let equal = |argument, value| Condition { argument, comparison: Comparison::Equal, value };
     let admin = capability::has(capabilities, "SYS_ADMIN");
     let mut rules = vec![allow(ALLOWED, vec![])];
-    // Sockets of the hypervisor's own family reach beyond the container, those of the kernel's cryptography write to files that
-    // may only be read (CVE-2026-31431). Two conditions on one argument do not go into one rule. `socketcall` hides the family
-    // behind a pointer and is what 32-bit programs have: there AppArmor refuses it.
+    // AF_VSOCK sockets reach outside the container, and AF_ALG sockets can write to read-only files (CVE-2026-31431). A
+    // rule cannot have two conditions on one argument. 32-bit programs use `socketcall`, which hides the family behind
+    // a pointer; AppArmor denies it there.
     let (alg, vsock) = (u64::from(libc::AF_ALG.unsigned_abs()), u64::from(libc::AF_VSOCK.unsigned_abs()));
     for (comparison, value) in [(Comparison::Less, alg), (Comparison::Equal, alg + 1), (Comparison::Greater, vsock)] {
         rules.push(allow("socket", vec![Condition { argument: 0, comparison, value }]));
@@ -191,7 +175,7 @@ pub fn default_profile(capabilities: Set, processor: &str) -> Filter {
         let namespaces = 0x7e02_0000;
         let none = Condition { argument: 0, comparison: Comparison::Masked(namespaces), value: 0 };
         rules.push(allow("clone", vec![none]));
-        // Its flags are behind a pointer: say that it is not there, and libraries use clone.
+        // clone3's flags are behind a pointer. Return ENOSYS so that libraries fall back to clone.
         rules.push(Rule { names: words("clone3"), action: Action::Errno(libc::ENOSYS), conditions: vec![] });
     }
     Filter { default: Action::Errno(libc::EPERM), rules }
@@ -268,10 +252,7 @@ fn condition(argument: &DocumentArgument) -> Result<Condition, ProfileError> {
     Ok(Condition { argument: argument.index, comparison, value })
 }
 
-/// A profile in Docker's JSON form, for a container with these capabilities on this processor.
-///
-/// # Errors
-/// What is wrong with it.
+/// Parses a profile in Docker's JSON format, for a container with these capabilities on this architecture.
 pub fn parse(text: &str, capabilities: Set, processor: &str) -> Result<Filter, ProfileError> {
     let document: Document = serde_json::from_str(text)?;
     let architecture = match processor {
@@ -343,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_profile_of_the_users_own() {
+    fn custom_profile_is_parsed() {
         let text = r#"{"defaultAction":"SCMP_ACT_ALLOW","syscalls":[
             {"names":["mkdir"],"action":"SCMP_ACT_ERRNO","errnoRet":38,"args":[]},
             {"names":["mount"],"action":"SCMP_ACT_ERRNO","excludes":{"caps":["CAP_SYS_ADMIN"]}},

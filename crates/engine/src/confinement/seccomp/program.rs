@@ -1,14 +1,14 @@
-//! Pure. Compiles a filter to a program of the kernel's packet filter machine (seccomp(2), `struct sock_filter`).
+//! Pure. Compiles a filter to a classic BPF program (seccomp(2), `struct sock_filter`).
 //!
-//! The calls of each ABI are sorted by number and found by binary search, so a call costs about ten instructions with any
-//! profile. The program is built from its end, because jumps only go forward, to known positions.
+//! The calls of each ABI are sorted by number and found by binary search, so a call costs about ten instructions with
+//! any profile. The program is built backwards because jumps only go forward, so their targets are already known.
 
 use std::collections::{BTreeMap, HashMap};
 
 use super::profile::{Action, Comparison, Condition, Filter};
 use super::table::{self, Interface};
 
-/// The kernel takes no longer programs (`BPF_MAXINSNS`).
+/// The kernel's instruction limit (`BPF_MAXINSNS`).
 const LONGEST: usize = 4096;
 
 /// Offsets in `struct seccomp_data`.
@@ -16,7 +16,7 @@ const NUMBER: u32 = 0;
 const ARCHITECTURE: u32 = 4;
 const ARGUMENTS: u32 = 16;
 
-/// One instruction, as `struct sock_filter` has it.
+/// One instruction (`struct sock_filter`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Instruction {
     code: u16,
@@ -25,31 +25,31 @@ pub struct Instruction {
     value: u32,
 }
 
-/// What happens to a call of one number.
+/// The rules for one system call number.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Decision {
-    /// The first whose conditions all hold.
+    /// The first case whose conditions all hold wins.
     cases: Vec<(Vec<Test>, Action)>,
-    /// If there is none. `None`: what happens to calls without a rule.
+    /// The action if no case matches. `None`: the filter's default.
     otherwise: Option<Action>,
 }
 
-/// A condition on an argument, of which the kernel may look at the lower half alone.
+/// A condition on an argument. The kernel may only use the argument's lower half.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Test {
     condition: Condition,
     is_whole: bool,
 }
 
-/// A program while it is built, its last instruction first.
+/// A program under construction, in reverse order.
 #[derive(Default)]
 struct Program {
     reversed: Vec<Instruction>,
-    /// Where an action stands already.
+    /// The return instruction already emitted for each action.
     ends: HashMap<Action, Position>,
 }
 
-/// How many instructions follow a place, itself included.
+/// An instruction's distance from the end of the program, counting itself.
 type Position = usize;
 
 impl Program {
@@ -59,22 +59,23 @@ impl Program {
         self.reversed.len()
     }
 
-    /// How many instructions a jump from the next place passes over.
+    /// The number of instructions that a jump from the next emitted instruction skips.
     fn distance(&self, to: Position) -> usize {
         self.reversed.len() - to
     }
 
-    /// A place from which a jump of eight bits reaches `to`, and two more instructions before it.
+    /// Returns a target for `to` within range of an 8-bit jump, with room for two more instructions. Emits a long jump
+    /// if needed.
     fn near(&mut self, to: Position) -> Position {
         let distance = self.distance(to);
         if distance < usize::from(u8::MAX) - 2 {
             return to;
         }
-        // A program has at most 4,096 instructions, or it is refused in the end.
+        // Programs over 4,096 instructions are rejected at the end anyway.
         self.put(libc::BPF_JMP | libc::BPF_JA, u32::try_from(distance).unwrap_or(u32::MAX))
     }
 
-    /// Compares what was loaded.
+    /// Emits a conditional jump on the accumulator.
     fn branch(&mut self, comparison: u32, value: u32, when_true: Position, when_false: Position) -> Position {
         let when_true = self.near(when_true);
         let when_false = self.near(when_false);
@@ -90,14 +91,14 @@ impl Program {
         self.put(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, offset)
     }
 
-    /// Whatever comes before this place goes on there.
+    /// Makes the next emitted instruction fall through to `place`.
     fn enter(&mut self, place: Position) {
         if let distance @ 1.. = self.distance(place) {
             self.put(libc::BPF_JMP | libc::BPF_JA, u32::try_from(distance).unwrap_or(u32::MAX));
         }
     }
 
-    /// The end of the program with an action.
+    /// Emits or reuses a return instruction for the action.
     fn end(&mut self, action: Action) -> Position {
         if let Some(place) = self.ends.get(&action)
             && self.distance(*place) < usize::from(u8::MAX) / 2
@@ -109,7 +110,7 @@ impl Program {
         place
     }
 
-    /// One half of an argument, under a mask.
+    /// Emits a masked comparison of one half of an argument.
     fn half(&mut self, offset: u32, mask: u32, comparison: u32, value: u32, yes: Position, no: Position) -> Position {
         self.branch(comparison, value & mask, yes, no);
         if mask != u32::MAX {
@@ -130,11 +131,11 @@ impl Program {
             Comparison::LessOrEqual => (libc::BPF_JGT, u64::MAX, no, yes),
         };
         let halves = |number: u64| {
-            #[allow(clippy::cast_possible_truncation, reason = "it is taken apart")]
+            #[allow(clippy::cast_possible_truncation, reason = "the value is split into halves")]
             (number as u32, (number >> 32) as u32)
         };
         let ((low, high), (low_mask, high_mask)) = (halves(value), halves(mask));
-        // Both processors have the lower half first.
+        // Both architectures are little-endian.
         let offset = ARGUMENTS + argument * 8;
         let lower = self.half(offset, low_mask, jump, low, yes, no);
         if !is_whole || high_mask == 0 {
@@ -143,7 +144,7 @@ impl Program {
         if jump == libc::BPF_JEQ {
             return self.half(offset + 4, high_mask, jump, high, lower, no);
         }
-        // Only where the upper halves are alike the lower ones decide.
+        // The lower halves only matter if the upper halves are equal.
         let alike = self.branch(libc::BPF_JEQ, high, lower, no);
         self.branch(libc::BPF_JGT, high, yes, alike);
         self.load(offset + 4)
@@ -161,7 +162,7 @@ impl Program {
         otherwise
     }
 
-    /// Finds the decision for the number that was loaded. `ranges` begin with the numbers beside them.
+    /// Emits a binary search on the loaded call number. Each entry of `ranges` has its first number.
     fn search(&mut self, ranges: &[(u32, &Decision)], default: Action) -> Position {
         match ranges {
             [] => self.end(default),
@@ -176,7 +177,7 @@ impl Program {
     }
 }
 
-/// As the kernel returns it: SECCOMP_RET_*.
+/// The SECCOMP_RET_* value of an action.
 fn verdict(action: Action) -> u32 {
     match action {
         Action::Allow => libc::SECCOMP_RET_ALLOW,
@@ -189,12 +190,12 @@ fn verdict(action: Action) -> u32 {
     }
 }
 
-/// What happens to each call of an interface that has a rule.
+/// The decision for each system call of an ABI that has a rule.
 fn decisions(filter: &Filter, interface: &Interface) -> BTreeMap<u32, Decision> {
     let mut decided = BTreeMap::<u32, Decision>::new();
     let mut add = |number: u32, tests: Vec<Test>, action: Action| {
         let decision = decided.entry(number).or_default();
-        // A call that has a rule whatever its arguments needs no second one.
+        // An unconditional rule makes further rules for the call redundant.
         if decision.otherwise.is_some() {
             return;
         }
@@ -206,16 +207,16 @@ fn decisions(filter: &Filter, interface: &Interface) -> BTreeMap<u32, Decision> 
         }
     };
     let (certain, conditional): (Vec<_>, Vec<_>) = filter.rules.iter().partition(|rule| rule.conditions.is_empty());
-    // As with other engines: what happens anyway is no rule.
+    // As in other engines, rules with the default action are ignored.
     for rule in certain.into_iter().chain(conditional).filter(|rule| rule.action != filter.default) {
-        // A call that is not known gets the default, which is the safe side in an allow-list.
+        // Unknown calls get the default action, which is safe in an allow-list.
         for name in &rule.names {
             let is_whole = interface.is_wide && !table::takes_short_arguments(name);
             for number in (interface.numbers)(name) {
                 let tests = rule.conditions.iter().map(|condition| Test { condition: *condition, is_whole });
                 add(number, tests.collect(), rule.action);
             }
-            // There the arguments are out of sight.
+            // A multiplexed call's arguments are behind a pointer, so only unconditional rules apply.
             if let Some(behind) = (interface.behind)(name).filter(|_| rule.conditions.is_empty()) {
                 let condition =
                     Condition { argument: 0, comparison: Comparison::Masked(behind.mask), value: behind.which };
@@ -226,7 +227,7 @@ fn decisions(filter: &Filter, interface: &Interface) -> BTreeMap<u32, Decision> 
     decided
 }
 
-/// Which decision holds from which number on.
+/// Merges the decisions into ranges, each with its first call number.
 fn ranges<'a>(
     decided: &'a BTreeMap<u32, Decision>,
     default: &'a Decision,
@@ -249,16 +250,16 @@ fn ranges<'a>(
     ranges
 }
 
-/// The program for a processor, `None` where it has no table or the program would be too long.
+/// Compiles the filter for an architecture. `None` if it has no table or the program would be too long.
 #[must_use]
 pub fn compile(filter: &Filter, processor: &str) -> Option<Vec<Instruction>> {
     let interfaces = table::interfaces(processor)?;
-    // A program that asks for a call that is newer than the profile shall take it for one that the kernel lacks, and do without.
+    // Calls newer than the profile fail with ENOSYS, so that programs fall back as on an older kernel.
     let default = Decision::default();
     let missing = matches!(filter.default, Action::Errno(_)).then_some(Action::Errno(libc::ENOSYS));
     let unknown = Decision { cases: Vec::new(), otherwise: missing };
     let mut program = Program::default();
-    // Calls of any other interface would be a way around.
+    // Any other ABI would bypass the filter.
     let mut next = program.end(Action::KillThread);
     for interface in interfaces.iter().rev() {
         let decided = decisions(filter, interface);
@@ -271,7 +272,7 @@ pub fn compile(filter: &Filter, processor: &str) -> Option<Vec<Instruction>> {
     (program.reversed.len() <= LONGEST).then(|| program.reversed.into_iter().rev().collect())
 }
 
-/// As the kernel reads them.
+/// Serializes a program for the kernel.
 #[must_use]
 pub fn bytes(program: &[Instruction]) -> Vec<u8> {
     program

@@ -1,4 +1,4 @@
-//! Runs compiled programs like the kernel, and compares the results with the rules.
+//! Interprets compiled programs like the kernel, and compares the results with the rules.
 
 use proptest::prelude::*;
 
@@ -15,7 +15,7 @@ const ALLOWED: u32 = libc::SECCOMP_RET_ALLOW;
 const REFUSED: u32 = libc::SECCOMP_RET_ERRNO | libc::EPERM.unsigned_abs();
 const MISSING: u32 = libc::SECCOMP_RET_ERRNO | libc::ENOSYS.unsigned_abs();
 
-/// What a program returns, and after how many instructions.
+/// Returns the program's result and the number of instructions executed.
 fn run(program: &[Instruction], architecture: u32, number: u32, arguments: [u64; 6]) -> (u32, usize) {
     // `struct seccomp_data`, with an instruction pointer of zero.
     let mut words = vec![number, architecture, 0, 0];
@@ -50,11 +50,11 @@ fn default_program(capabilities: u64, processor: &str) -> Vec<Instruction> {
 }
 
 #[test]
-fn a_call_is_the_same_to_every_interface() {
+fn rules_apply_to_every_abi() {
     let none = [0; 6];
     let plain = capability::resolve(&[], &[], false).unwrap();
     let (intel, arm) = (default_program(plain, "x86_64"), default_program(plain, "aarch64"));
-    // read and mount, by the headers of the kernel.
+    // The numbers of read and mount, from the kernel headers.
     for (program, architecture, read, mount) in [
         (&intel, X86_64, 0, 165),
         (&intel, X86_64, 0x4000_0000, 0x4000_00a5),
@@ -66,7 +66,7 @@ fn a_call_is_the_same_to_every_interface() {
         assert_eq!(run(program, architecture, mount, none).0, REFUSED, "{architecture:#x}");
         assert_eq!(run(program, architecture, 2000, none).0, MISSING, "{architecture:#x}");
     }
-    // ioctl has another number on x32, and there are calls that only 32-bit programs of ARM have.
+    // ioctl has a different number on x32, and some calls exist only on 32-bit ARM.
     assert_eq!(run(&intel, X86_64, 0x4000_0000 + 514, none).0, ALLOWED);
     assert_eq!(run(&arm, ARM, 0x000f_0002, none).0, ALLOWED);
     for foreign in [AARCH64, 0] {
@@ -75,14 +75,14 @@ fn a_call_is_the_same_to_every_interface() {
 }
 
 #[test]
-fn a_call_costs_some_ten_instructions() {
+fn call_costs_about_ten_instructions() {
     let program = default_program(capability::resolve(&[], &[], false).unwrap(), "x86_64");
     let longest = (0..450).map(|number| run(&program, X86_64, number, [0; 6]).1).max().unwrap();
     assert!(longest < 20 && program.len() < 600, "{longest} of {}", program.len());
 }
 
 #[test]
-fn calls_that_go_through_another_one_are_refused_there_too() {
+fn denied_calls_are_also_denied_when_multiplexed() {
     let rule =
         |name: &str| Rule { names: vec![name.to_owned()], action: Action::Errno(libc::EPERM), conditions: vec![] };
     let filter = Filter { default: Action::Allow, rules: vec![rule("socket"), rule("shmget")] };
@@ -94,7 +94,7 @@ fn calls_that_go_through_another_one_are_refused_there_too() {
 }
 
 #[test]
-fn too_long_a_program_is_refused() {
+fn oversized_program_is_rejected() {
     let equal = |value| Condition { argument: 0, comparison: Comparison::Equal, value };
     let rule = |value| Rule { names: vec!["ioctl".into()], action: Action::Allow, conditions: vec![equal(value)] };
     let of = |count| Filter { default: Action::Errno(1), rules: (1..=count).map(rule).collect() };
@@ -119,7 +119,7 @@ fn action() -> impl Strategy<Value = Action> {
     ]
 }
 
-/// Few numbers, so that they meet, around the border of the lower half.
+/// A few values around the 32-bit boundary, so that they often collide.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![0..4_u64, (0..3_u64).prop_map(|low| 1 << 32 | low), (0..3_u64).prop_map(|low| u64::MAX - low)]
 }
@@ -176,7 +176,7 @@ proptest! {
         for (name, number) in CALLS {
             let mut rules: Vec<&Rule> =
                 filter.rules.iter().filter(|rule| rule.action != default && rule.names.iter().any(|other| other == name)).collect();
-            // One without conditions goes first.
+            // Unconditional rules take precedence.
             rules.sort_by_key(|rule| !rule.conditions.is_empty());
             let first = rules.iter().find(|rule| rule.conditions.iter().all(|condition| holds(name, condition, arguments)));
             let expected = match (first, default) {

@@ -1,42 +1,42 @@
-//! Pure. System call numbers for each processor.
+//! Pure. System call numbers for each architecture.
 
 use std::str::FromStr;
 
 use syscalls::{aarch64, arm, x86, x86_64};
 
-/// Set in the numbers of x32, programs of 64 bits with pointers of 32.
+/// Set in the call numbers of x32, the 64-bit ABI with 32-bit pointers.
 const X32: u32 = 0x4000_0000;
-/// The first call that x32 has a number of its own for; they follow each other.
+/// The first of the consecutive x32-specific call numbers.
 const FIRST_OF_X32: u32 = 512;
 const OWN_OF_X32: &str = "rt_sigaction rt_sigreturn ioctl readv writev recvfrom sendmsg recvmsg execve ptrace rt_sigpending \
 rt_sigtimedwait rt_sigqueueinfo sigaltstack timer_create mq_notify kexec_load waitid set_robust_list get_robust_list vmsplice \
 move_pages preadv pwritev rt_tgsigqueueinfo recvmmsg sendmmsg process_vm_readv process_vm_writev setsockopt getsockopt \
 io_setup io_submit execveat preadv2 pwritev2";
 
-/// Where the calls begin that only ARM's 32-bit programs have.
+/// The base number of the private 32-bit ARM calls.
 const PRIVATE_OF_ARM: u32 = 0x000f_0000;
 
-/// How programs of one kind call the kernel.
+/// A system call ABI.
 pub struct Interface {
-    /// As the kernel tells it: AUDIT_ARCH_*.
+    /// The AUDIT_ARCH_* value.
     pub architecture: u32,
     /// Whether arguments have 64 bits.
     pub is_wide: bool,
-    /// The first and the last number of each row of calls. New ones are added at the end of a row.
+    /// The first and last number of each block of calls. New calls are appended to a block.
     pub rows: &'static [(u32, u32)],
-    /// The numbers of a call.
+    /// Looks up a call's numbers by name.
     pub numbers: fn(&str) -> Vec<u32>,
-    /// The call that older programs make instead, and what it has then for its first argument under which mask.
+    /// Looks up the multiplexer that older programs use for a call.
     pub behind: fn(&str) -> Option<Behind>,
 }
 
-/// A call that stands for several ones.
+/// A call through a multiplexer system call.
 pub struct Behind {
-    /// Its number.
+    /// The multiplexer's number.
     pub number: u32,
-    /// The part of its first argument that says which one is meant.
+    /// The bits of the first argument that select the call.
     pub mask: u64,
-    /// That part.
+    /// The value of those bits.
     pub which: u64,
 }
 
@@ -74,7 +74,7 @@ static AARCH64: [Interface; 2] = [
     },
 ];
 
-/// The interfaces that a kernel for this processor has, its own first. `None`: there is no table.
+/// The ABIs of a kernel for this architecture, the native one first. `None` if there is no table.
 #[must_use]
 pub fn interfaces(processor: &str) -> Option<&'static [Interface]> {
     match processor {
@@ -84,7 +84,7 @@ pub fn interfaces(processor: &str) -> Option<&'static [Interface]> {
     }
 }
 
-/// Whether the kernel looks at the lower 32 bits of the arguments alone, whatever a program puts above them.
+/// Whether the kernel only uses the lower 32 bits of the call's arguments.
 #[must_use]
 pub fn takes_short_arguments(name: &str) -> bool {
     matches!(name, "socket" | "socketpair" | "personality")
@@ -110,7 +110,7 @@ fn numbers_of_arm(name: &str) -> Vec<u32> {
     }
 }
 
-/// `socketcall` and `ipc`: what they are to do is their first argument.
+/// `socketcall` and `ipc` select the operation by their first argument.
 fn behind_on_x86(name: &str) -> Option<Behind> {
     const SOCKETS: &str = "socket bind connect listen accept getsockname getpeername socketpair send recv sendto recvfrom \
 shutdown setsockopt getsockopt sendmsg recvmsg accept4 recvmmsg sendmmsg";
@@ -131,7 +131,7 @@ shutdown setsockopt getsockopt sendmsg recvmsg accept4 recvmmsg sendmmsg";
     if let Some((_, which)) = SOCKETS.split_whitespace().zip(1..).find(|(other, _)| *other == name) {
         return Some(Behind { number: x86::Sysno::socketcall.id().unsigned_abs(), mask: u64::MAX, which });
     }
-    // Above these bits is a version.
+    // The upper bits hold a version.
     let (_, which) = COMMUNICATION.into_iter().find(|(other, _)| *other == name)?;
     Some(Behind { number: x86::Sysno::ipc.id().unsigned_abs(), mask: 0xffff, which })
 }

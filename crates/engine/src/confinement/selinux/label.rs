@@ -10,31 +10,29 @@ use crate::config::{ContainerConfig, NamespaceMode, SelinuxOptions};
 
 /// The number of categories.
 const CATEGORIES: u32 = 1024;
-/// Pairs of two different ones.
+/// The number of distinct category pairs.
 const PAIRS: u32 = CATEGORIES * (CATEGORIES - 1) / 2;
-/// The level of the files of containers whose processes have no label, which no other container gets.
+/// The file level for containers with unlabelled processes. No other container gets it.
 const RESERVED_LEVEL: &str = "s0:c1022,c1023";
 /// The level of files that several containers share.
 const SHARED_LEVEL: &str = "s0";
 
-/// A label: `user:role:type`, and `:level` where the policy has levels.
+/// A label: `user:role:type`, plus `:level` if the policy has levels.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Context {
-    /// The user.
     pub user: String,
-    /// The role.
     pub role: String,
     /// The type.
     pub kind: String,
-    /// The level, which may have colons of its own: `s0:c1,c2`.
+    /// May itself contain colons: `s0:c1,c2`.
     pub level: Option<String>,
 }
 
-/// Why a text is no label.
+/// A string that is not a valid label.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is no label of SELinux: expected user:role:type:level")]
+#[error("`{text}` is not an SELinux label: expected user:role:type:level")]
 pub struct ContextError {
-    /// What was given, at most 200 characters of it.
+    /// The input, truncated to 200 characters.
     pub text: String,
 }
 
@@ -63,32 +61,32 @@ impl fmt::Display for Context {
 
 impl Context {
     fn at(&self, level: &str) -> Self {
-        // A policy without levels has none to give.
+        // Keep it unset if the policy has no levels.
         Self { level: self.level.is_some().then(|| level.to_owned()), ..self.clone() }
     }
 }
 
-/// Whether a text can be a part of a label, and can be an option of a mount between quotes.
+/// Whether a string is valid as a label component and safe inside a quoted mount option.
 fn is_part(text: &str) -> bool {
     let plain = |character: char| character.is_ascii_alphanumeric() || "_.-:,".contains(character);
     (1..=1024).contains(&text.len()) && text.chars().all(plain)
 }
 
-/// Why an option of a label cannot be. The words are Docker's.
+/// An invalid label option. The message is Docker's.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "bad label option \"{text}\", valid options 'disable' or 'user, role, level, type, filetype' followed by ':' and a value"
 )]
 pub struct LabelOptionError {
-    /// What was given, at most 200 characters of it.
+    /// The input, truncated to 200 characters.
     pub text: String,
 }
 
 impl SelinuxOptions {
-    /// Adds an option: what follows `label=`. A later one goes before an earlier one.
+    /// Adds an option (the part after `label=`). Later options override earlier ones.
     ///
     /// # Errors
-    /// When there is no such option, or its value cannot be in a label.
+    /// Fails if the option is unknown or its value is invalid in a label.
     pub fn add(&mut self, text: &str) -> Result<(), LabelOptionError> {
         let refuse = || LabelOptionError { text: text.chars().take(200).collect() };
         if text == "disable" {
@@ -111,7 +109,7 @@ impl SelinuxOptions {
         Ok(())
     }
 
-    /// The options, as they would be added.
+    /// The options in the format that `add` accepts.
     #[must_use]
     pub fn texts(&self) -> Vec<String> {
         let disabled = self.disabled.then(|| "disable".to_owned());
@@ -126,19 +124,19 @@ impl SelinuxOptions {
         disabled.into_iter().chain(values).collect()
     }
 
-    /// Whether it asks for nothing.
+    /// Whether no option is set.
     #[must_use]
     pub fn is_default(&self) -> bool {
         *self == Self::default()
     }
 
-    /// Whether it asks for something that only a host with SELinux has.
+    /// Whether any option requires SELinux on the host.
     #[must_use]
     pub fn needs_selinux(&self) -> bool {
         !self.disabled && !self.is_default()
     }
 
-    /// Those that give another container the label of a process.
+    /// The options that give another container this process label.
     fn like(process: &Context) -> Self {
         Self {
             user: Some(process.user.clone()),
@@ -153,9 +151,9 @@ impl SelinuxOptions {
 /// The labels of a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SelinuxLabels {
-    /// Of its processes; `None`: what the policy makes of them.
+    /// The process label. `None`: the policy's default.
     pub process: Option<String>,
-    /// Of its files.
+    /// The file label.
     pub mount: String,
 }
 
@@ -168,7 +166,7 @@ impl SelinuxLabels {
             .map_or_else(|_| self.mount.clone(), |context| context.at(SHARED_LEVEL).to_string())
     }
 
-    /// The levels that nobody else is to have.
+    /// The levels that no other container may get.
     pub(super) fn levels(&self) -> impl Iterator<Item = String> {
         let process = self.process.as_ref().and_then(|text| text.parse::<Context>().ok());
         let mount = self.mount.parse::<Context>().ok();
@@ -176,20 +174,18 @@ impl SelinuxLabels {
     }
 }
 
-/// The labels that a policy has for containers, without categories.
+/// A policy's container labels, without categories.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PolicyLabels {
-    /// Of processes.
     pub process: Context,
-    /// Of files.
     pub file: Context,
-    /// Of files that all of them read and none writes.
+    /// The label of files that all containers can read but not write.
     pub read_only_file: Context,
 }
 
 impl PolicyLabels {
-    /// By the policy's file `lxc_contexts`, lines of `KEY = "LABEL"`; what it does not say, or says wrongly, is what policies
-    /// for containers have. `has_levels`: whether the policy has levels.
+    /// Parses the policy's `lxc_contexts` file of `KEY = "LABEL"` lines. Missing or invalid entries get the standard
+    /// container labels. `has_levels` is whether the policy has levels.
     #[must_use]
     pub fn read(lxc_contexts: &str, has_levels: bool) -> Self {
         let named = |wanted: &str| {
@@ -213,12 +209,12 @@ impl PolicyLabels {
         Self { process: level(process), file: level(file), read_only_file: level(read_only) }
     }
 
-    /// The labels of a container, as Docker gives them: a container that sees all processes or IPC objects of the host, or may
-    /// do anything, has no label of its own unless it asks for one. `peer`: the label of the container whose processes or IPC
-    /// objects it shares. `level`: one that nobody else has.
+    /// Computes a container's labels like Docker. A container that is privileged or shares the host's PID or IPC
+    /// namespace is unlabelled unless it requests a label. `peer` is the label of the container whose PID or IPC
+    /// namespace it shares. `level` is an unused level.
     ///
     /// # Errors
-    /// When the label of the peer is none.
+    /// Fails if the peer's label is invalid.
     pub fn labels(
         &self,
         config: &ContainerConfig,
@@ -248,7 +244,7 @@ impl PolicyLabels {
     }
 }
 
-/// A level of two categories that is not among those in use. `random`: from where on one is looked for.
+/// Finds an unused level of two categories, starting the search at `random`.
 #[must_use]
 pub fn free_level(used: &BTreeSet<String>, random: u32) -> Option<String> {
     let level = |pair: u32| {
@@ -285,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_is_read_and_written() {
+    fn label_round_trips() {
         for text in ["system_u:system_r:container_t:s0:c1,c2", "u:r:t", "u:r:t:s0-s15:c0.c1023"] {
             assert_eq!(text.parse::<Context>().unwrap().to_string(), text);
         }
@@ -295,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn options_are_read_and_told_as_they_were_given() {
+    fn options_round_trip() {
         let texts = ["user:staff_u", "role:web_r", "type:web_t", "level:s0:c3,c4", "filetype:web_file_t"];
         assert_eq!(config(&texts).selinux.texts(), texts);
         assert_eq!(config(&["disable"]).selinux.texts(), ["disable"]);
@@ -307,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn the_labels_of_a_policy_are_those_of_its_file_or_the_usual_ones() {
+    fn policy_labels_come_from_its_file_or_the_defaults() {
         let usual = policy();
         assert_eq!(usual.process.to_string(), "system_u:system_r:container_t:s0");
         assert_eq!(usual.file.to_string(), "system_u:object_r:container_file_t:s0");
@@ -331,7 +327,7 @@ mod tests {
         assert_eq!(labels(&config(&["level:s0:c3,c4"]), None), both("s0:c3,c4"));
         let chosen = labels(&config(&["type:web_t", "user:u", "role:r", "filetype:web_file_t"]), None);
         assert_eq!(chosen, ("u:r:web_t:s0:c1,c2".to_owned(), "u:object_r:web_file_t:s0:c1,c2".to_owned()));
-        // Those that share the host's.
+        // Containers that share the host's namespaces.
         for (pid, ipc, privileged) in [(true, false, false), (false, true, false), (false, false, true)] {
             let mode = |host| if host { NamespaceMode::Host } else { NamespaceMode::Private };
             let shares = |options: &[&str]| ContainerConfig {
@@ -347,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shares_processes_has_the_label_of_the_other() {
+    fn container_sharing_processes_gets_its_peer_label() {
         let other = "u:r:web_t:s0:c8,c9";
         let shared = ("u:r:web_t:s0:c8,c9".to_owned(), "u:object_r:container_file_t:s0:c8,c9".to_owned());
         assert_eq!(labels(&config(&[]), Some(other)), shared);
@@ -364,13 +360,13 @@ mod tests {
     }
 
     #[test]
-    fn what_is_shared_has_no_categories() {
+    fn shared_label_has_no_categories() {
         let labels = policy().labels(&config(&[]), None, "s0:c1,c2").unwrap();
         assert_eq!(labels.shared_mount(), "system_u:object_r:container_file_t:s0");
     }
 
     #[test]
-    fn levels_are_given_once() {
+    fn levels_are_unique() {
         let mut used = BTreeSet::new();
         for random in [0, 0, 1, 523_775, 523_775, u32::MAX] {
             let level = free_level(&used, random).unwrap();
@@ -380,7 +376,7 @@ mod tests {
         assert_eq!(free_level(&BTreeSet::new(), 0).as_deref(), Some("s0:c0,c1"));
         assert_eq!(free_level(&BTreeSet::new(), 2).as_deref(), Some("s0:c1,c2"));
         assert_eq!(free_level(&BTreeSet::new(), PAIRS - 2).as_deref(), Some("s0:c1021,c1023"));
-        // The last pair is the one that nobody gets.
+        // The last pair is reserved.
         assert_eq!(free_level(&BTreeSet::new(), PAIRS - 1).as_deref(), Some("s0:c0,c1"));
     }
 }

@@ -17,13 +17,13 @@ use serde::{Deserialize, Serialize};
 
 use crate::config::ContainerConfig;
 
-/// Where the kernel's interface is.
+/// The mountpoint of selinuxfs.
 const INTERFACE: &str = "/sys/fs/selinux";
-/// What kind of file system it is (`SELINUX_MAGIC` of <linux/magic.h>).
+/// Its file system magic (`SELINUX_MAGIC` in <linux/magic.h>).
 const INTERFACE_MAGIC: u32 = 0xf97c_ff8c;
-/// The host's settings.
+/// The host's SELinux configuration.
 const SETTINGS: &str = "/etc/selinux/config";
-/// Where the policies' files are.
+/// The directory of the policies.
 const POLICIES: &str = "/etc/selinux";
 /// The label of every process while no policy is loaded.
 const WITHOUT_POLICY: &str = "kernel";
@@ -32,17 +32,17 @@ const WITHOUT_POLICY: &str = "kernel";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SelinuxMode {
-    /// Where the host has SELinux and its policy knows containers.
+    /// If the host has SELinux and its policy supports containers.
     #[default]
     Auto,
-    /// Always: without it the engine cannot be opened.
+    /// Always. The engine fails to start without SELinux.
     Enabled,
     /// Never.
     Disabled,
 }
 
 impl Relabel {
-    /// By its letter.
+    /// Parses the mount option letter.
     #[must_use]
     pub fn from_letter(letter: &str) -> Option<Self> {
         match letter {
@@ -52,7 +52,7 @@ impl Relabel {
         }
     }
 
-    /// Its letter.
+    /// The mount option letter.
     #[must_use]
     pub const fn letter(self) -> &'static str {
         match self {
@@ -62,51 +62,33 @@ impl Relabel {
     }
 }
 
-/// Why a container cannot have the labels that it is to have.
+/// A container's SELinux labels cannot be applied.
 #[derive(Debug, thiserror::Error)]
 pub enum SelinuxError {
-    /// Nothing is labelled on this host.
-    #[error("the security option `label={option}` cannot be applied: {reason}; leave it out, or say `label=disable`")]
-    Absent {
-        /// The option.
-        option: String,
-        /// The reason, for people.
-        reason: String,
-    },
-    /// The policy does not know it.
-    #[error("the SELinux policy of this host has no label {label}: correct `label=…`, or load a policy that has it")]
-    Unknown {
-        /// The label.
-        label: String,
-    },
-    /// The kernel could not be asked.
-    #[error("could not ask the kernel for the SELinux label {label}")]
-    Ask {
-        /// The label.
-        label: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// It shares with two containers.
+    /// This host does not label containers.
+    #[error("the security option `label={option}` cannot be applied: {reason}; remove it, or use `label=disable`")]
+    Absent { option: String, reason: String },
+    #[error("this host's SELinux policy has no label {label}: correct `label=…`, or load a policy that has it")]
+    Unknown { label: String },
+    #[error("could not validate the SELinux label {label} with the kernel")]
+    Ask { label: String, source: io::Error },
+    /// It shares namespaces with two containers that have different labels.
     #[error("--ipc and --pid containers SELinux labels aren't the same")]
     TwoPeers,
-    /// The label of the container that it shares something with.
-    #[error("the container that it shares processes or IPC objects with has no valid label")]
+    #[error("the container whose PID or IPC namespace it shares has no valid label")]
     Peer(#[from] ContextError),
-    /// There are not enough categories.
-    #[error("all pairs of SELinux categories are in use: remove containers, or give a level by `label=level:…`")]
+    #[error("all SELinux category pairs are in use: remove containers, or set a level with `label=level:…`")]
     Exhausted,
 }
 
-/// Why containers cannot be labelled though they must be.
+/// Labelling is required but unavailable.
 #[derive(Debug, thiserror::Error)]
-#[error("`selinux` is `enabled`, but {reason}; `selinux = \"auto\"` goes without where it must")]
+#[error("`selinux` is `enabled`, but {reason}; `selinux = \"auto\"` runs without labels in that case")]
 pub struct SelinuxRequired {
-    /// The reason, for people.
     reason: String,
 }
 
-/// SELinux on this host. Clones are the same.
+/// SELinux on this host. Clones share their state.
 #[derive(Debug, Clone)]
 pub struct Selinux {
     support: Arc<Support>,
@@ -114,21 +96,21 @@ pub struct Selinux {
 
 #[derive(Debug, PartialEq, Eq)]
 enum Support {
-    /// The kernel does not have it.
+    /// The kernel has no SELinux.
     Absent,
-    /// Somebody who rules the host does not want it.
+    /// Disabled in the daemon's configuration.
     Off,
-    /// It has, but containers cannot be labelled.
+    /// The kernel has SELinux, but containers cannot be labelled.
     Unusable { reason: String },
     /// Containers are labelled.
     Labels(Box<PolicyLabels>),
 }
 
 impl Selinux {
-    /// Looks at the host. Blocks.
+    /// Detects SELinux support. Blocks.
     ///
     /// # Errors
-    /// When containers must be labelled and cannot be.
+    /// Fails if labelling is required but unavailable.
     pub fn open(mode: SelinuxMode) -> Result<Self, SelinuxRequired> {
         let support = match mode {
             SelinuxMode::Disabled => Support::Off,
@@ -147,8 +129,8 @@ impl Selinux {
         matches!(*self.support, Support::Labels(_))
     }
 
-    /// The label of what images bring, which is not the container's own: the kernel asks for it when a container maps a file of
-    /// a layer into its memory, whatever label the container's root file system has.
+    /// The label of image layer files. The kernel checks it when a container mmaps a layer's file, regardless of the
+    /// label of the container's root file system.
     #[must_use]
     pub fn layers_label(&self) -> Option<String> {
         match &*self.support {
@@ -157,7 +139,7 @@ impl Selinux {
         }
     }
 
-    /// Why they are not.
+    /// Why containers are not labelled.
     fn reason(&self) -> Option<String> {
         match &*self.support {
             Support::Absent => Some("SELinux is not enabled on this host".to_owned()),
@@ -167,21 +149,18 @@ impl Selinux {
         }
     }
 
-    /// What whoever rules the host should know.
+    /// A warning for the host's administrator, if any.
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         match &*self.support {
             Support::Unusable { reason } => {
-                Some(format!("SELinux is enabled but containers run without labels of their own: {reason}"))
+                Some(format!("SELinux is enabled, but containers run without their own labels: {reason}"))
             }
             Support::Absent | Support::Off | Support::Labels(_) => None,
         }
     }
 
-    /// Refuses what no start on this host could give. Asks the kernel.
-    ///
-    /// # Errors
-    /// When a label is asked for that cannot be had.
+    /// Rejects label options that this host can never apply. Queries the kernel.
     pub fn check(&self, config: &ContainerConfig) -> Result<(), SelinuxError> {
         let options = &config.selinux;
         if !options.needs_selinux() {
@@ -196,11 +175,9 @@ impl Selinux {
         labels.process.iter().chain([&labels.mount]).try_for_each(|label| ask(label))
     }
 
-    /// The labels of a container; `None` where nothing is labelled. `peers`: the labels of the processes of the containers
-    /// whose processes or IPC objects it shares. `others`: the labels of all other containers. `random`: any number.
-    ///
-    /// # Errors
-    /// When there are none for it.
+    /// Computes a container's labels; `None` if labelling is off. `peers` are the process labels of the containers
+    /// whose PID or IPC namespace it shares, `others` the labels of all other containers, and `random` seeds the choice
+    /// of level.
     pub fn labels<'a>(
         &self,
         config: &ContainerConfig,
@@ -228,7 +205,7 @@ fn find_support() -> Support {
     }
     let own = fs::read_to_string("/proc/self/attr/current").unwrap_or_default();
     if own.trim_end_matches(['\n', '\0']) == WITHOUT_POLICY {
-        return Support::Unusable { reason: "no policy is loaded: install one, and restart the host".to_owned() };
+        return Support::Unusable { reason: "no policy is loaded: install one and reboot the host".to_owned() };
     }
     let has_levels = fs::read_to_string(Path::new(INTERFACE).join("mls")).is_ok_and(|text| text.trim() == "1");
     let settings = fs::read_to_string(SETTINGS).unwrap_or_default();
@@ -240,18 +217,18 @@ fn find_support() -> Support {
         if let Err(error) = ask(&context.to_string()) {
             let reason = stack_faults::full_text(&error);
             return Support::Unusable {
-                reason: format!("{reason} (policies for containers are in the package `container-selinux`)"),
+                reason: format!("{reason} (container policies are in the package `container-selinux`)"),
             };
         }
     }
     if ask(&policy.read_only_file.to_string()).is_err() {
-        // What containers share they may read, too.
+        // Fall back to the shared file label, which containers can also read.
         policy.read_only_file = policy.file.clone();
     }
     Support::Labels(Box::new(policy))
 }
 
-/// Where the files of the policy are that the host's settings name.
+/// The directory of the policy that the host's configuration selects.
 fn policy_directory(settings: &str) -> Option<PathBuf> {
     let mut values = settings.lines().filter_map(|line| line.trim().strip_prefix("SELINUXTYPE="));
     let name = values.next_back().map_or("targeted", |name| name.trim().trim_matches('"'));
@@ -259,11 +236,11 @@ fn policy_directory(settings: &str) -> Option<PathBuf> {
     is_name.then(|| Path::new(POLICIES).join(name))
 }
 
-/// Whether the policy has a label.
+/// Checks that the policy has a label.
 fn ask(label: &str) -> Result<(), SelinuxError> {
     let asked = |source| SelinuxError::Ask { label: label.to_owned(), source };
     let mut file = OpenOptions::new().write(true).open(Path::new(INTERFACE).join("context")).map_err(asked)?;
-    // In one piece.
+    // The kernel requires a single write.
     match file.write(label.as_bytes()) {
         Ok(_) => Ok(()),
         Err(error) if error.raw_os_error() == Some(libc::EINVAL) => {
@@ -289,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_without_selinux_refuses_a_label_that_is_named() {
+    fn host_without_selinux_rejects_an_explicit_label() {
         for (support, reason) in [
             (Support::Absent, "SELinux is not enabled on this host"),
             (Support::Off, "`selinux` is `disabled` in the daemon's configuration"),
@@ -299,7 +276,7 @@ mod tests {
             host.check(&config("disable")).unwrap();
             host.check(&ContainerConfig::default()).unwrap();
             let refusal = host.check(&config("type:web_t")).unwrap_err().to_string();
-            let wanted = format!("the security option `label=type:web_t` cannot be applied: {reason}; leave it out");
+            let wanted = format!("the security option `label=type:web_t` cannot be applied: {reason}; remove it");
             assert!(refusal.starts_with(&wanted), "{refusal}");
             assert_eq!(host.labels(&config("type:web_t"), &[], std::iter::empty(), 0).unwrap(), None);
             assert!(!host.is_labelling());
@@ -307,15 +284,15 @@ mod tests {
     }
 
     #[test]
-    fn only_what_somebody_can_change_is_warned_of() {
+    fn only_fixable_problems_cause_a_warning() {
         assert_eq!(host(Support::Absent).warning(), None);
         assert_eq!(host(Support::Off).warning(), None);
         let warning = host(Support::Unusable { reason: "no policy is loaded".to_owned() }).warning().unwrap();
-        assert!(warning.ends_with("without labels of their own: no policy is loaded"), "{warning}");
+        assert!(warning.ends_with("without their own labels: no policy is loaded"), "{warning}");
     }
 
     #[test]
-    fn no_two_containers_have_the_same_categories_but_those_that_share_processes() {
+    fn categories_are_unique_unless_processes_are_shared() {
         let host = host(Support::Labels(Box::new(PolicyLabels::read("", true))));
         let usual = ContainerConfig::default();
         let one = host.labels(&usual, &[], std::iter::empty(), 7).unwrap().unwrap();

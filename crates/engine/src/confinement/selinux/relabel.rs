@@ -1,4 +1,4 @@
-//! Relabels files of the host, for the mount options `z` and `Z`.
+//! Relabels host files for the mount options `z` and `Z`.
 
 use std::ffi::{CStr, CString, OsString};
 use std::fs;
@@ -13,10 +13,10 @@ use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 
 const NAME: &CStr = c"security.selinux";
-/// Deeper directories than that are refused: each that is open costs a descriptor, and a container can make any number.
+/// Maximum directory depth. Each level holds a file descriptor, and a container can nest without limit.
 const DEEPEST: usize = 256;
 
-/// Directories of the host that would not work any more with the label of a container; those that Docker refuses.
+/// System directories that a container label would break. The list is Docker's.
 const REFUSED: [&str; 25] = [
     "/",
     "/bin",
@@ -45,40 +45,30 @@ const REFUSED: [&str; 25] = [
     "/var/run",
 ];
 
-/// Why files did not get a label.
+/// An error relabelling files.
 #[derive(Debug, thiserror::Error)]
 pub enum RelabelError {
-    /// Others on the host need its label.
+    /// The host depends on the path's label.
     #[error(
-        "SELinux relabeling of {path} is not allowed: mount a directory below it, or leave `z` and `Z` out and use `label=disable`"
+        "SELinux relabeling of {path} is not allowed: mount a subdirectory, or remove `z` and `Z` and use \
+         `label=disable`"
     )]
-    Refused {
-        /// Its path.
-        path: PathBuf,
-    },
-    /// The kernel or the file system refuses.
-    #[error("could not give {path} the SELinux label {label}")]
-    File {
-        /// Its path.
-        path: PathBuf,
-        /// The label.
-        label: String,
-        /// The cause.
-        source: io::Error,
-    },
+    Refused { path: PathBuf },
+    #[error("could not label {path} as {label} for SELinux")]
+    File { path: PathBuf, label: String, source: io::Error },
 }
 
-/// Whether a path must keep its label. `home`: that of whoever runs the daemon.
+/// Whether a path must keep its label. `home` is the daemon user's home directory.
 fn is_refused(path: &Path, home: Option<&Path>) -> bool {
     REFUSED.iter().any(|refused| path == Path::new(refused)) || home == Some(path)
 }
 
-/// Gives a file, or a directory and everything below it, a label. No symbolic link is followed but on the way to it. What has
-/// the label keeps it; what cannot have one goes without. `whole`: also if the directory itself has the label. It gets it
-/// last, so that one that has it is known to be through.
+/// Recursively labels a file or directory, following symlinks only in `path` itself. Skips files that already have the
+/// label or do not support one. The directory is labelled last, so its label marks the work as complete; `whole`
+/// relabels the contents even then.
 ///
 /// # Errors
-/// When it is a directory of the host's own, or the kernel refuses.
+/// Fails for a system directory or on a kernel error.
 pub fn relabel(path: &Path, label: &str, whole: bool) -> Result<(), RelabelError> {
     let failed = |path: &Path| {
         let path = path.to_owned();
@@ -90,7 +80,7 @@ pub fn relabel(path: &Path, label: &str, whole: bool) -> Result<(), RelabelError
         return Err(RelabelError::Refused { path: found });
     }
     let text = CString::new(label).map_err(|error| failed(path)(error.into()))?;
-    // Its own name is not followed, whatever comes to be there meanwhile.
+    // Do not follow the final component, even if it is swapped concurrently.
     let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let held = nix::fcntl::open(&found, flags, Mode::empty()).map_err(|errno| failed(&found)(errno.into()))?;
     let own =
@@ -105,13 +95,13 @@ pub fn relabel(path: &Path, label: &str, whole: bool) -> Result<(), RelabelError
     set(&own, &text, true).map_err(failed(&found))
 }
 
-/// A path and what is wrong there.
+/// An error and the path at which it occurred.
 type Trouble = (PathBuf, io::Error);
 
 /// Labels everything in a directory.
 fn label_below(directory: &OwnedFd, path: &Path, label: &CStr, depth: usize) -> Result<(), Trouble> {
     if depth > DEEPEST {
-        let error = format!("its directories are more than {DEEPEST} deep");
+        let error = format!("its directories are nested more than {DEEPEST} deep");
         return Err((path.to_owned(), io::Error::other(error)));
     }
     let here = |errno: Errno| (path.to_owned(), io::Error::from(errno));
@@ -128,7 +118,7 @@ fn label_below(directory: &OwnedFd, path: &Path, label: &CStr, depth: usize) -> 
         let below = path.join(OsString::from(std::ffi::OsStr::from_bytes(name.to_bytes())));
         match openat(directory, name.as_c_str(), flags, Mode::empty()) {
             Ok(found) => label_below(&found, &below, label, depth + 1)?,
-            // It is no directory, or was removed.
+            // Not a directory, or already removed.
             Err(Errno::ENOTDIR | Errno::ELOOP | Errno::ENOENT) => {}
             Err(errno) => return Err((below, errno.into())),
         }
@@ -139,14 +129,14 @@ fn label_below(directory: &OwnedFd, path: &Path, label: &CStr, depth: usize) -> 
     Ok(())
 }
 
-/// Whether a file has a label. `follow`: the name is a link of /proc to what is meant.
+/// Whether a file has this label. `follow` means that the path is a /proc link to the file.
 fn has(path: &CStr, label: &CStr, follow: bool) -> bool {
     let mut value = [0_u8; 4096];
     let read = if follow { libc::getxattr } else { libc::lgetxattr };
-    // SAFETY: both texts end with a zero byte and `value` is writable for its length.
+    // SAFETY: both strings are NUL-terminated and `value` is writable for its length.
     let length = unsafe { read(path.as_ptr(), NAME.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     let found = usize::try_from(length).ok().and_then(|length| value.get(..length)).unwrap_or_default();
-    // With or without the zero byte at the end.
+    // The trailing NUL is optional.
     found.strip_suffix(b"\0").unwrap_or(found) == label.to_bytes()
 }
 
@@ -156,10 +146,10 @@ fn set(path: &CStr, label: &CStr, follow: bool) -> io::Result<()> {
     }
     let bytes = label.to_bytes_with_nul();
     let write = if follow { libc::setxattr } else { libc::lsetxattr };
-    // SAFETY: both texts end with a zero byte and `bytes` is readable for its length.
+    // SAFETY: both strings are NUL-terminated and `bytes` is readable for its length.
     let result = unsafe { write(path.as_ptr(), NAME.as_ptr(), bytes.as_ptr().cast(), bytes.len(), 0) };
     match Errno::result(result) {
-        // Removed meanwhile, or on a file system whose files have no labels of their own.
+        // The file was removed, or its file system has no per-file labels.
         Ok(_) | Err(Errno::ENOENT | Errno::EOPNOTSUPP) => Ok(()),
         Err(errno) => Err(errno.into()),
     }
@@ -172,7 +162,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_of_the_host_keep_their_labels() {
+    fn system_directories_are_not_relabelled() {
         let home = Path::new("/users/somebody");
         for path in ["/", "/usr", "/etc", "/home", "/var/lib", "/users/somebody"] {
             assert!(is_refused(Path::new(path), Some(home)), "{path}");
@@ -186,9 +176,9 @@ mod tests {
         }
     }
 
-    /// A kernel without SELinux keeps such a label like any other attribute of root's.
+    /// Works without SELinux too: the kernel then stores the label as an ordinary xattr.
     #[test]
-    fn everything_below_a_directory_gets_the_label_and_nothing_that_links_lead_to() {
+    fn relabelling_is_recursive_and_does_not_follow_symlinks() {
         let place = tempfile::tempdir().unwrap();
         let at = |name: &str| place.path().join(name);
         fs::create_dir_all(at("data/sub/deep")).unwrap();
@@ -215,7 +205,7 @@ mod tests {
         for name in ["outside", "outside/file", "way"] {
             assert!(!has(name), "{name}");
         }
-        // What has the label is through, unless everything is asked for.
+        // A directory that already has the label is skipped unless `whole` is set.
         fs::write(at("data/new"), "").unwrap();
         relabel(&at("data"), label, false).unwrap();
         assert!(!has("data/new"));
@@ -225,6 +215,6 @@ mod tests {
         assert!(!has("data/file"));
         fs::create_dir_all(at("deep").join("d/".repeat(DEEPEST + 1))).unwrap();
         let RelabelError::File { source, .. } = relabel(&at("deep"), label, true).unwrap_err() else { panic!() };
-        assert_eq!(source.to_string(), "its directories are more than 256 deep");
+        assert_eq!(source.to_string(), "its directories are nested more than 256 deep");
     }
 }

@@ -1,4 +1,4 @@
-//! Networks of one container: interfaces on networks of this host and on overlay networks, and its name server.
+//! One container's networking: interfaces on local and overlay networks, and its DNS server.
 
 use std::fs::File;
 use std::net::IpAddr;
@@ -18,7 +18,7 @@ use crate::network::{Endpoint, GrantError, NetworkEndpoint, NetworkRequest, Over
 use crate::overlay::{OverlayEndpoint, link_address};
 
 impl Launcher {
-    /// Attaches the container whose first process this is, and serves its names.
+    /// Attaches the container with this first process to its networks, and starts its DNS server.
     pub(super) async fn attach(&self, record: &Record, pid: i32, shim: &mut Shim) -> Result<Surroundings, StartError> {
         let (id, config) = (&record.id, &record.config);
         let networks = match &config.network_mode {
@@ -29,7 +29,7 @@ impl Launcher {
         let (between, mut networks): (Vec<NetworkEndpoint>, Vec<NetworkEndpoint>) =
             networks.into_iter().partition(|endpoint| endpoint.between_hosts);
         if networks.is_empty() && !between.is_empty() && !config.ports.is_empty() {
-            // Ports of the host lead to networks of the host.
+            // Published host ports need a local network.
             networks.push(NetworkEndpoint { name: USUAL_NETWORK.to_owned(), ..NetworkEndpoint::default() });
         }
         let guests = self
@@ -79,7 +79,7 @@ impl Launcher {
             crash_point!("start.names");
             name_servers.push(NAME_SERVER.into());
         }
-        // The host is no neighbour of a container whose link is on one of its own.
+        // The host is unreachable from a container on a macvlan or ipvlan network.
         let leading =
             [attachment.leading4().map(|(leading, _)| leading), attachment.leading6().map(|(leading, _)| leading)];
         let by_bridges = leading.into_iter().flatten().chain(&attachment.endpoints);
@@ -93,8 +93,8 @@ impl Launcher {
         })
     }
 
-    /// The interfaces of a container on networks between hosts, beside those that it has on networks of this host. One of
-    /// these has the default route of each family where it can; else the network between hosts that comes first.
+    /// The overlay endpoints of a standalone container. A local network gets each family's default route if it can;
+    /// otherwise the primary overlay network does.
     async fn guests(
         &self,
         record: &Record,
@@ -123,12 +123,12 @@ impl Launcher {
         let Some(asked) = self.networking.access() else {
             let names: Vec<&str> = between.iter().map(|endpoint| endpoint.name.as_str()).collect();
             let names = names.join(", ");
-            return Err(GrantError::new(format!("network {names} not found: this host is in no cluster")));
+            return Err(GrantError::new(format!("network {names} not found: this host is not in a cluster")));
         };
         asked.join(record.id.as_str(), &guest_names(record), between).await
     }
 
-    /// Puts a container that runs onto a network between hosts.
+    /// Connects a running container to an overlay network.
     pub async fn join_between(
         &self,
         record: &Record,
@@ -163,7 +163,7 @@ impl Launcher {
         Ok(made.own_addresses().collect())
     }
 
-    /// Takes a container off a network between hosts; the addresses that it had there.
+    /// Disconnects a container from an overlay network. Returns its addresses there.
     pub async fn leave_between(&self, id: &ContainerId, network: &str) -> Result<Vec<IpAddr>, GrantError> {
         let attached = self.networking.networks.attachment(id.as_str()).unwrap_or_default();
         let gone = attached.between.iter().filter(|endpoint| endpoint.network == network);
@@ -180,8 +180,8 @@ impl Launcher {
         Ok(addresses)
     }
 
-    /// Serves a container's names on new sockets, which its shim holds too: so that questions wait, and are not refused, while
-    /// this process is restarted.
+    /// Starts a container's DNS server on new sockets. Its shim also holds them, so that queries queue instead of being
+    /// refused while this process restarts.
     pub(crate) async fn serve_names(
         &self,
         id: &ContainerId,
@@ -192,7 +192,7 @@ impl Launcher {
         self.networking.names.serve_on(id.as_str(), netns, client, open_kept(id, netns, shim).await?).await
     }
 
-    /// Goes on to serve a container's names, on the sockets that its shim has held.
+    /// Resumes a container's DNS server on the sockets that its shim held.
     pub(crate) async fn resume_names(
         &self,
         id: &ContainerId,
@@ -212,16 +212,16 @@ impl Launcher {
 
 async fn open_kept(id: &ContainerId, netns: &File, shim: &mut Shim) -> Result<Sockets, ServeError> {
     let sockets = Sockets::open(netns).map_err(|source| ServeError::Open { id: id.to_string(), source })?;
-    // A shim of an older version holds nothing: its container's questions are refused for the moment of a restart.
+    // An older shim cannot hold sockets, so its container's queries are refused during a restart.
     match shim.keep(&sockets.descriptors()).await {
         Ok(true) => {}
-        Ok(false) => tracing::debug!(container = %id, "its shim does not hold the name server's sockets"),
-        Err(error) => tracing::debug!(container = %id, %error, "its shim does not hold the name server's sockets"),
+        Ok(false) => tracing::debug!(container = %id, "its shim does not hold the DNS server's sockets"),
+        Err(error) => tracing::debug!(container = %id, %error, "its shim does not hold the DNS server's sockets"),
     }
     Ok(sockets)
 }
 
-/// What a container on networks that have names may ask; `None`: its networks have none.
+/// A container's DNS client settings. `None` if none of its networks has DNS names.
 pub(crate) fn name_client(config: &ContainerConfig) -> Option<Client> {
     let named = || config.networks.iter().map(|network| &network.name).filter(|name| *name != USUAL_NETWORK);
     if config.network_mode != NetworkMode::Networks || (config.overlays.is_empty() && named().next().is_none()) {
@@ -248,23 +248,23 @@ pub(crate) fn name_client(config: &ContainerConfig) -> Option<Client> {
     })
 }
 
-/// A network as a container asks for it, under the settings of the container's own network stack.
+/// A requested network endpoint, adjusted for the container's own network settings.
 pub(crate) fn as_set(config: &ContainerConfig, network: &NetworkEndpoint) -> NetworkEndpoint {
     let is_off =
         |of: &str| config.sysctls.get(&format!("net.ipv6.conf.{of}.disable_ipv6")).is_some_and(|set| set == "1");
     NetworkEndpoint { without_ipv6: network.without_ipv6 || is_off("all") || is_off("default"), ..network.clone() }
 }
 
-/// The length of an id's short form.
+/// Length of a short container id.
 const SHORT_ID: usize = 12;
 
-/// What a container is called on networks between hosts, beside its aliases there.
+/// A container's DNS names on overlay networks, apart from its aliases.
 pub(crate) fn guest_names(record: &Record) -> Vec<String> {
     let short: String = record.id.as_str().chars().take(SHORT_ID).collect();
     vec![record.config.name.clone().unwrap_or_else(|| record.id.to_string()), short]
 }
 
-/// An interface on a network between hosts; `leads` says of which of its gateways there is a default route.
+/// Builds an overlay endpoint. `leads` selects the gateways that get a default route.
 fn overlay_endpoint(place: OverlayGrant, interface: String, leads: impl Fn(&IpAddr) -> bool) -> OverlayEndpoint {
     OverlayEndpoint {
         mac: link_address(place.addresses.iter().map(ipnet::IpNet::addr)),
@@ -275,7 +275,7 @@ fn overlay_endpoint(place: OverlayGrant, interface: String, leads: impl Fn(&IpAd
     }
 }
 
-/// Of the networks that lead outside the one with the highest priority, among equals the first by name.
+/// The non-internal network with the highest priority. Ties are broken by name.
 fn leading_place<'a>(places: &'a [OverlayGrant], asked: &[NetworkEndpoint]) -> Option<&'a OverlayGrant> {
     let priority = |place: &OverlayGrant| {
         let endpoint = asked.iter().find(|endpoint| endpoint.name == place.network);

@@ -1,4 +1,4 @@
-//! Finds the devices of the host for a container. No effects.
+//! Looks up host devices for a container. Has no side effects.
 
 use std::fs;
 use std::io;
@@ -13,11 +13,11 @@ use crate::confinement::FoundDevice;
 use crate::container::errors::StartError;
 use crate::container::record::Record;
 
-/// The devices that a container names, and for a privileged one all of the host.
+/// The devices that a container requests, or all host devices if it is privileged.
 pub(super) fn find_devices(id: &ContainerId, config: &ContainerConfig) -> Result<Vec<FoundDevice>, StartError> {
     let mut all = Vec::new();
     if config.privileged {
-        // Those directly in /dev and in its directories of devices; terminals and shared memory are the container's own.
+        // Scan /dev and its subdirectories, except for terminals and shared memory, which are private to the container.
         let mut directories = vec![PathBuf::from("/dev")];
         while let Some(directory) = directories.pop() {
             for entry in fs::read_dir(&directory).into_iter().flatten().filter_map(Result::ok) {
@@ -45,13 +45,13 @@ pub(super) fn find_devices(id: &ContainerId, config: &ContainerConfig) -> Result
     Ok(all)
 }
 
-/// What the descriptions of a container's devices ask for. Reads the descriptions.
+/// Reads the CDI specs and computes the edits for a container's devices.
 pub(super) fn injection(directories: &[PathBuf], record: &Record) -> Result<Injection, StartError> {
     let config = &record.config;
     if config.cdi_devices.is_empty() {
         return Ok(Injection::default());
     }
-    // Nodes without an owner are its user's, where that is told by numbers; names are the image's.
+    // Nodes without an owner get the container's user if it is numeric. Names can only be resolved in the image.
     let user = config.user.as_ref().unwrap_or(&record.image.user);
     let (user, group) = user.split_once(':').unwrap_or((user, ""));
     let number = |text: &str| text.parse().unwrap_or(0);
@@ -69,7 +69,7 @@ pub(super) fn injection(directories: &[PathBuf], record: &Record) -> Result<Inje
         .map_err(|source| StartError::Cdi { id: record.id.clone(), source })
 }
 
-/// Limits name block devices by path; the kernel wants their numbers.
+/// Converts the block device paths in limits to the device numbers that the kernel needs.
 pub(super) fn with_device_numbers(id: &ContainerId, resources: &Resources) -> Result<Resources, StartError> {
     let mut resources = resources.clone();
     let throttled = resources.blkio_throttles.iter_mut().map(|throttle| &mut throttle.device);

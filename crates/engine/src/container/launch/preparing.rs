@@ -1,4 +1,4 @@
-//! Prepares a start: inspect the host, decide, provide shared resources such as volumes.
+//! Prepares a start: inspects the host, plans the container, and provides shared resources such as volumes.
 
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
@@ -22,50 +22,50 @@ use crate::container::spec::{self, Host};
 use crate::seccomp;
 use crate::selinux::{Relabel, RelabelError, SelinuxLabels, relabel};
 
-/// The host as a start finds it.
+/// Facts about the host that a start depends on.
 struct Found {
     devices: Vec<FoundDevice>,
     injection: Injection,
-    /// The container's limits, with the numbers of their devices.
+    /// The container's limits, with device numbers resolved.
     resources: Resources,
     runtime: Option<OciRuntime>,
     confinement: Option<Confinement>,
-    /// `KEY=value`, of the containers that it is linked to.
+    /// `KEY=value` variables for its linked containers.
     link_variables: Vec<String>,
     processors: usize,
-    /// The daemon itself is in one.
+    /// Whether the daemon itself runs in a user namespace.
     in_user_namespace: bool,
 }
 
-/// Where things of this container are.
+/// This container's paths.
 struct Places {
     state: PathBuf,
     run: PathBuf,
     exit_file: PathBuf,
-    /// Of the container whose network it shares, or its own.
+    /// Its own, or those of the container whose network it shares.
     network_files: PathBuf,
 }
 
-/// What follows from the configuration and the host alone.
+/// The decisions that follow from the configuration and the host alone.
 struct Decided {
     seccomp: Option<seccomp::Filter>,
     rules: Vec<cgroup::DeviceRule>,
     plan: cgroup::Plan,
 }
 
-/// What a start shares with others, once it is there.
+/// The shared resources of a start, once they exist.
 struct Provided {
-    /// The data of each volume, by the path in the container.
+    /// Each volume's data directory, by its path in the container.
     volumes: BTreeMap<String, PathBuf>,
     /// The compiled filter.
     seccomp: Option<PathBuf>,
 }
 
-/// A start that is decided. Nothing of the container itself is made yet.
+/// A fully planned start. Nothing of the container itself exists yet.
 pub(crate) struct Prepared {
     pub(super) launch: Launch,
     pub(super) plan: cgroup::Plan,
-    /// With the numbers of devices.
+    /// With device numbers resolved.
     pub(super) resources: Resources,
     pub(super) rules: Vec<cgroup::DeviceRule>,
 }
@@ -75,14 +75,14 @@ impl Prepared {
         &self.plan.cgroups
     }
 
-    /// The same for another runtime.
+    /// The OCI specification for an external runtime.
     pub fn runtime_spec(&self, filter: Option<&seccomp::Filter>) -> Result<oci_spec::runtime::Spec, OciError> {
         oci::runtime_spec(&self.launch, &self.resources, &self.rules, filter)
     }
 }
 
 impl Launcher {
-    /// Decides everything about a start. Makes volumes, directories that bind mounts ask for, and compiled filters.
+    /// Plans a start. Creates volumes, missing bind mount sources and compiled filters.
     pub fn prepare(&self, record: &Record, joined: Joined, users: Option<Users>) -> Result<Prepared, StartError> {
         let found = self.look(record)?;
         let decided = decide(record, &found, &self.hierarchies)?;
@@ -135,7 +135,7 @@ impl Launcher {
         launch.runtime = runtime;
         launch.symlinks.retain(|(path, target)| path != "/dev/core" || Path::new(target).exists());
         if in_user_namespace {
-            // The default names groups that the daemon's namespace does not have.
+            // The default value refers to groups that are not mapped in the daemon's namespace.
             launch
                 .sysctls
                 .retain(|name, _| name != "net.ipv4.ping_group_range" || record.config.sysctls.contains_key(name));
@@ -145,7 +145,7 @@ impl Launcher {
         Ok(Prepared { launch, plan: decided.plan, resources, rules: decided.rules })
     }
 
-    /// Looks at the host. Changes nothing.
+    /// Inspects the host without changing it.
     fn look(&self, record: &Record) -> Result<Found, StartError> {
         let (id, config) = (&record.id, &record.config);
         Ok(Found {
@@ -168,7 +168,7 @@ impl Launcher {
         let state = self.records.directory(&record.id);
         Places {
             network_files: match &record.config.network_mode {
-                // With the network come its names.
+                // Sharing a network includes its hosts and resolver files.
                 NetworkMode::Container(other) => self.records.directory(other),
                 NetworkMode::Networks | NetworkMode::None | NetworkMode::Host => state.clone(),
             },
@@ -178,8 +178,8 @@ impl Launcher {
         }
     }
 
-    /// Makes volumes, directories for bind mounts and the compiled filter, unless they are there, and labels for SELinux what
-    /// the container mounts.
+    /// Creates missing volumes, bind mount directories and the compiled filter, and relabels the container's mounts for
+    /// SELinux.
     fn provide(&self, record: &Record, filter: Option<&seccomp::Filter>) -> Result<Provided, StartError> {
         let (id, config) = (&record.id, &record.config);
         let mut volumes = BTreeMap::new();
@@ -198,7 +198,7 @@ impl Launcher {
             }
         }
         if let Some(labels) = record.selinux.as_ref().filter(|_| self.confining.selinux.is_labelling()) {
-            // What it has written is its own, also if that had another label, or none, when it was written.
+            // Relabel the writable layer, which may have been written with another label or none.
             relabel(&record.overlay.upper, &labels.mount, false)
                 .and_then(|()| label_mounts(config, &volumes, labels))
                 .map_err(|source| StartError::Relabel { id: id.clone(), source })?;
@@ -211,7 +211,7 @@ impl Launcher {
     }
 }
 
-/// Pure. The filter of its system calls, its devices and its control groups.
+/// Pure. Plans the seccomp filter, devices and cgroups.
 fn decide(record: &Record, found: &Found, hierarchies: &Hierarchies) -> Result<Decided, StartError> {
     let (id, config) = (&record.id, &record.config);
     let capabilities = capability::resolve(&config.cap_add, &config.cap_drop, config.privileged)
@@ -219,7 +219,7 @@ fn decide(record: &Record, found: &Found, hierarchies: &Hierarchies) -> Result<D
     let seccomp = chosen_filter(config, capabilities)
         .map_err(|source| StartError::Filter { id: id.clone(), source: source.into() })?;
     let allowed: Vec<FoundDevice> = found.devices.iter().chain(&found.injection.devices).cloned().collect();
-    // In a user namespace the kernel refuses device rules. It refuses new nodes too, and the outer rules apply.
+    // In a user namespace, the kernel rejects device rules. It also rejects new nodes, and the outer rules still apply.
     let rules = if found.in_user_namespace {
         vec![cgroup::DeviceRule { kind: 'a', major: None, minor: None, access: "rwm".to_owned() }]
     } else {
@@ -237,7 +237,7 @@ fn add_variables(environment: &mut Vec<String>, more: Vec<String>) {
     environment.extend(more.into_iter().filter(|entry| !set.contains(&name(entry))));
 }
 
-/// Sets the variables whose values are in files.
+/// Sets the variables whose values come from files.
 fn read_variables(environment: &mut Vec<String>, record: &Record) -> Result<(), StartError> {
     for (name, path) in &record.config.environment_files {
         let failed = |source| StartError::Variable { id: record.id.clone(), name: name.clone(), source };
@@ -249,13 +249,13 @@ fn read_variables(environment: &mut Vec<String>, record: &Record) -> Result<(), 
     Ok(())
 }
 
-/// The directories whose files' owners are mapped for a container with a user namespace. What the overlay writes to and its
-/// scratch directory must lie in one mount, so they are mapped together.
+/// The directories to idmap for a container with a user namespace. The upper and work directories must be on one mount,
+/// so they are mapped together.
 fn layers(overlay: &OverlayDirectories) -> Vec<PathBuf> {
     overlay.lower.iter().cloned().chain(overlay.upper.parent().map(Path::to_owned)).collect()
 }
 
-/// Labels for SELinux what shall have the container's label: volumes, and directories of the host that are said to.
+/// Applies SELinux labels to volumes, and to bind mounts that request it.
 fn label_mounts(
     config: &ContainerConfig,
     volumes: &std::collections::BTreeMap<String, PathBuf>,
@@ -267,7 +267,7 @@ fn label_mounts(
     };
     for (target, path) in volumes {
         let asked = config.mounts.iter().find(|mount| mount.target == *target).and_then(|mount| mount.relabel);
-        // What comes to be in it has the label of what it comes into, so that it is gone through once.
+        // New files inherit their directory's label, so one pass is enough.
         relabel(path, &label_of(asked.unwrap_or(Relabel::Shared)), false)?;
     }
     for mount in &config.mounts {
@@ -278,7 +278,7 @@ fn label_mounts(
     Ok(())
 }
 
-/// How many processors this host may have, offline ones included.
+/// The number of possible CPUs on this host, including offline ones.
 fn processors() -> usize {
     let known = nix::unistd::sysconf(nix::unistd::SysconfVar::_NPROCESSORS_CONF);
     known.ok().flatten().and_then(|count| usize::try_from(count).ok()).unwrap_or(1)

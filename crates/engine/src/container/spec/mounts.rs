@@ -11,7 +11,7 @@ use crate::cgroup::Hierarchies;
 use crate::config::{ContainerConfig, ContainerId, ContainerMountSource, NamespaceMode};
 use stack_oci::ImageDefaults;
 
-/// `/dev/shm` unless said otherwise, in bytes.
+/// The default size of `/dev/shm`, in bytes.
 const DEFAULT_SHM: u64 = 64 << 20;
 
 fn filesystem(target: &str, kind: &str, attributes: u64, options: &[(&str, Option<String>)]) -> Mount {
@@ -58,7 +58,7 @@ pub(super) fn system_mounts(config: &ContainerConfig, hierarchies: &Hierarchies,
             all.push(filesystem("/sys/fs/cgroup", "cgroup2", CLOSED | protected_groups, &[]));
         }
     } else {
-        // It stays writable: systemd makes directories here for the hierarchies that it misses.
+        // Keep it writable: systemd creates directories here for missing hierarchies.
         all.push(filesystem("/sys/fs/cgroup", "tmpfs", CLOSED, &[("mode", some("755"))]));
         for legacy in &hierarchies.legacy {
             let target = format!("/sys/fs/cgroup/{}", legacy.controllers.join(",").trim_start_matches("name="));
@@ -70,7 +70,7 @@ pub(super) fn system_mounts(config: &ContainerConfig, hierarchies: &Hierarchies,
             all.push(filesystem(&target, "cgroup", CLOSED | protected_groups, &options));
         }
     }
-    // A message queue file system shows the queues of the IPC namespace that it is mounted in, whosever that is.
+    // mqueue shows the queues of the IPC namespace that it is mounted in, even a shared one.
     all.push(filesystem("/dev/mqueue", "mqueue", CLOSED, &[]));
     match (&config.ipc_mode, joined.ipc) {
         _ if config.without_shm => {}
@@ -78,7 +78,7 @@ pub(super) fn system_mounts(config: &ContainerConfig, hierarchies: &Hierarchies,
             let shm = config.shm_size.unwrap_or(DEFAULT_SHM).to_string();
             let mut mount = filesystem("/dev/shm", "tmpfs", CLOSED, &[("mode", some("1777")), ("size", Some(shm))]);
             if let MountSource::Filesystem { source, .. } = &mut mount.source {
-                // What `df` in a container of Docker's shows.
+                // The source name that `df` shows in a Docker container.
                 "shm".clone_into(source);
             }
             all.push(mount);
@@ -98,8 +98,8 @@ pub(super) fn system_mounts(config: &ContainerConfig, hierarchies: &Hierarchies,
     all
 }
 
-/// Has SELinux take the files of a file system that is the container's alone for those of its label. Others have labels of
-/// their own, or their own means to get some.
+/// Sets the SELinux label of a file system that is private to the container. Other file systems have their own labels
+/// or labelling mechanism.
 pub(super) fn label_files(mount: &mut Mount, label: &str) {
     if let MountSource::Filesystem { kind, options, .. } = &mut mount.source
         && ["tmpfs", "devpts"].contains(&kind.as_str())
@@ -108,7 +108,7 @@ pub(super) fn label_files(mount: &mut Mount, label: &str) {
     }
 }
 
-/// A path of the host in a container.
+/// A bind mount of a host path.
 pub(super) fn bind(target: &str, path: PathBuf, attributes: u64, propagation: Propagation) -> Mount {
     Mount {
         target: target.to_owned(),
@@ -120,7 +120,7 @@ pub(super) fn bind(target: &str, path: PathBuf, attributes: u64, propagation: Pr
     }
 }
 
-/// The same, with its files belonging in a user namespace to whom they belong on the host.
+/// Makes a bind mount idmapped, so that files keep their host owners in a user namespace.
 pub(super) fn mapped(mut mount: Mount) -> Mount {
     if let MountSource::Bind { mapped, .. } = &mut mount.source {
         *mapped = true;
@@ -128,8 +128,8 @@ pub(super) fn mapped(mut mount: Mount) -> Mount {
     mount
 }
 
-/// The volumes that a container has: target and name. Volumes of its own get a name made of its id, so that the same
-/// configuration always means the same volume.
+/// A container's volumes. Anonymous volumes are named after its id, so the same configuration always yields the same
+/// volume.
 #[must_use]
 pub fn volumes(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults) -> Vec<ContainerVolume> {
     let own = |target: &str| {
@@ -161,20 +161,18 @@ pub fn volumes(id: &ContainerId, config: &ContainerConfig, image: &ImageDefaults
     all
 }
 
-/// A volume that a container has.
+/// A volume that a container uses.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerVolume {
-    /// The address or path that was used.
     pub target: String,
-    /// Its name.
     pub name: String,
     /// It belongs to the container alone.
     pub anonymous: bool,
-    /// What it is made with where it is not there.
+    /// The settings for creating it if it is missing.
     pub description: VolumeDescription,
 }
 
-/// A propagation by its name.
+/// Parses a propagation mode.
 pub(super) fn propagation(target: &str, text: Option<&str>) -> Result<Propagation, SpecError> {
     match text.unwrap_or("rprivate") {
         "private" | "rprivate" | "" => Ok(Propagation::Private),
@@ -184,7 +182,7 @@ pub(super) fn propagation(target: &str, text: Option<&str>) -> Result<Propagatio
     }
 }
 
-/// Those that the configuration and the image ask for.
+/// The mounts that the configuration and the image request.
 pub(super) fn chosen_mounts(
     id: &ContainerId,
     config: &ContainerConfig,
@@ -202,7 +200,7 @@ pub(super) fn chosen_mounts(
                     (*recursive, *is_mapped) = (!non_recursive, *mapped);
                 }
                 made.topmost_only = *writable_below;
-                // Configs and secrets lie below /run, which many hosts mount with `noexec`.
+                // Configs and secrets are under /run, which many hosts mount with `noexec`.
                 made.executable = *mapped;
                 made
             }
@@ -227,7 +225,7 @@ pub(super) fn chosen_mounts(
                     lower: host.images.get(&mount.target).cloned().unwrap_or_default(),
                     subpath: subpath.clone(),
                 },
-                // So that /proc/mounts and statvfs(3) say it, though it could not be written to anyway.
+                // It is unwritable anyway, but /proc/mounts and statvfs(3) should report that.
                 attributes: libc::MOUNT_ATTR_RDONLY,
                 topmost_only: false,
                 executable: false,
@@ -270,8 +268,8 @@ pub(super) fn chosen_mounts(
             propagation: Propagation::Private,
         });
     }
-    debug_assert!(all.len() >= configured, "every configured mount has become one");
-    // Outer ones first, or they would hide those below them.
+    debug_assert!(all.len() >= configured, "every configured mount has been converted");
+    // Mount parents first, or they would hide their children.
     all.sort_by_key(|mount| mount.target.matches('/').count());
     let mut targets: Vec<&str> = all.iter().map(|mount| mount.target.as_str()).collect();
     targets.sort_unstable();
@@ -281,7 +279,7 @@ pub(super) fn chosen_mounts(
     Ok(all)
 }
 
-/// What may be shown in place of a file of /proc: answers of the host that tools like lxcfs give for one container.
+/// The files in /proc that may be overmounted, so that tools like lxcfs can provide per-container values.
 const SHOWN_IN_PROC: [&str; 8] = [
     "/proc/cpuinfo",
     "/proc/diskstats",
@@ -293,7 +291,7 @@ const SHOWN_IN_PROC: [&str; 8] = [
     "/proc/uptime",
 ];
 
-/// Refuses what would stand in for /proc, where a container's confinement is seen and set.
+/// Rejects mounts over /proc, through which a container's confinement is read and set.
 pub(super) fn outside_proc(target: &str, source: Option<&ContainerMountSource>) -> Result<(), SpecError> {
     let target = absolute("the target of a mount", target)?;
     let is_hosts_own =
@@ -312,7 +310,7 @@ pub(super) struct TmpfsOptions {
     values: Vec<(String, String)>,
 }
 
-/// Options as mount(8) has them.
+/// Parses options in mount(8) syntax.
 pub(super) fn tmpfs_options(target: &str, options: &[String]) -> Result<TmpfsOptions, SpecError> {
     let mut chosen = TmpfsOptions { attributes: CLOSED, values: Vec::new() };
     for option in options.iter().map(|option| option.trim()).filter(|option| !option.is_empty()) {

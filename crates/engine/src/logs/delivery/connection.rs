@@ -16,36 +16,24 @@ use super::tls;
 use crate::logs::endpoint::{Address, Endpoint};
 use crate::logs::message::{Batch, acknowledges};
 
-/// How long a connection may take to be made.
+/// Connect timeout.
 const CONNECT: Duration = Duration::from_secs(10);
-/// How often it is looked at whether the other side has taken what was sent.
+/// How often to check whether the peer has received the sent data.
 const LOOK: Duration = Duration::from_millis(2);
-/// Where a syslog daemon of this host may listen.
+/// Possible socket paths of the local syslog daemon.
 const LOCAL_SYSLOG: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
 
-/// Why something was not sent.
+/// An error sending to a log server.
 #[derive(Debug, thiserror::Error)]
 pub enum SendError {
-    /// Nobody is there.
     #[error("dial {endpoint}")]
-    Connect {
-        /// The endpoint.
-        endpoint: String,
-        /// The cause.
-        source: io::Error,
-    },
-    /// It broke off.
+    Connect { endpoint: String, source: io::Error },
     #[error("send to {endpoint}")]
-    Send {
-        /// The endpoint.
-        endpoint: String,
-        /// The cause.
-        source: io::Error,
-    },
+    Send { endpoint: String, source: io::Error },
 }
 
 impl SendError {
-    /// With its source.
+    /// The message with its cause.
     pub fn text(&self) -> String {
         let (Self::Connect { source, .. } | Self::Send { source, .. }) = self;
         format!("{self}: {source}")
@@ -59,17 +47,16 @@ enum Kind {
     Udp(UdpSocket),
     Datagram {
         socket: UnixDatagram,
-        /// What is too large for a datagram is taken as a file.
+        /// Oversized messages can be passed as a file descriptor.
         takes_files: bool,
     },
     Stream {
         stream: Box<dyn ReadWrite>,
-        /// The same socket, to be asked how far it is.
+        /// A duplicate of the socket, for querying its send queue.
         socket: OwnedFd,
     },
 }
 
-/// A connection.
 pub struct Connection {
     endpoint: String,
     kind: Kind,
@@ -88,7 +75,7 @@ fn stream<T: ReadWrite + 'static>(stream: T, socket: BorrowedFd<'_>) -> io::Resu
 }
 
 async fn udp(address: &Address) -> io::Result<UdpSocket> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "the hostname did not resolve to an address");
     for found in tokio::net::lookup_host((address.host.as_str(), address.port)).await? {
         let any = if found.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
         let socket = UdpSocket::bind(any).await?;
@@ -113,12 +100,12 @@ fn datagrams_to(path: &Path) -> io::Result<UnixDatagram> {
 }
 
 async fn local_syslog() -> io::Result<Kind> {
-    let mut last = io::Error::new(io::ErrorKind::NotFound, "there is none");
+    let mut last = io::Error::new(io::ErrorKind::NotFound, "no socket found");
     for path in LOCAL_SYSLOG.map(Path::new) {
         match datagrams_to(path) {
             Ok(socket) => return Ok(Kind::Datagram { socket, takes_files: false }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
-            // Perhaps it takes connections.
+            // It may be a stream socket.
             Err(_) => {}
         }
         match UnixStream::connect(path).await {
@@ -157,9 +144,9 @@ async fn open(endpoint: &Endpoint) -> io::Result<Kind> {
 }
 
 impl Connection {
-    /// Connects. Who takes nothing for as long as `timeout` is given up later on.
+    /// Connects. Later sends fail if the peer accepts nothing for `timeout`.
     pub async fn open(endpoint: &Endpoint, timeout: Duration) -> Result<Self, SendError> {
-        let kind = within(CONNECT, "it does not answer", open(endpoint)).await;
+        let kind = within(CONNECT, "no response", open(endpoint)).await;
         let name = endpoint.to_string();
         match kind {
             Ok(kind) => Ok(Self { endpoint: name, kind, timeout }),
@@ -167,8 +154,8 @@ impl Connection {
         }
     }
 
-    /// Sends all of it and returns when the other side has it, as far as that can be known: it has confirmed it, or the
-    /// kernel of its host has, or it was given to the network. Counts messages that are too long to be sent at all.
+    /// Sends a batch and waits for the best available delivery confirmation: an acknowledgement, receipt by the peer's
+    /// kernel, or hand-off to the network. Returns the number of messages that were too long to send.
     pub async fn send(&mut self, batch: &Batch) -> Result<u64, SendError> {
         let failed = |source| SendError::Send { endpoint: self.endpoint.clone(), source };
         match &mut self.kind {
@@ -186,7 +173,12 @@ impl Connection {
             Kind::Datagram { socket, takes_files } => {
                 let mut unfit = 0;
                 for message in &batch.messages {
-                    let sent = within(self.timeout, "nobody took it", datagram(socket, message, *takes_files)).await;
+                    let sent = within(
+                        self.timeout,
+                        "the server did not read the data",
+                        datagram(socket, message, *takes_files),
+                    )
+                    .await;
                     unfit += u64::from(!sent.map_err(failed)?);
                 }
                 Ok(unfit)
@@ -196,7 +188,7 @@ impl Connection {
                     if is_closed(socket.as_fd())? {
                         return Err(io::ErrorKind::ConnectionReset.into());
                     }
-                    // In one piece: a line is a small thing to send.
+                    // Use a single write, since individual lines are small.
                     stream.write_all(&batch.messages.concat()).await?;
                     stream.flush().await?;
                     match &batch.acknowledgement {
@@ -204,19 +196,19 @@ impl Connection {
                         None => taken(socket.as_fd()).await,
                     }
                 };
-                within(self.timeout, "nobody took it", work).await.map_err(failed)?;
+                within(self.timeout, "the server did not read the data", work).await.map_err(failed)?;
                 Ok(0)
             }
         }
     }
 }
 
-/// Whether the connection has broken off.
+/// Whether the connection is broken.
 fn is_broken(socket: BorrowedFd<'_>) -> io::Result<bool> {
     is_over(socket, PollFlags::empty())
 }
 
-/// Whether the other side says no more: it has perhaps gone.
+/// Whether the peer has closed its side, and may be gone.
 fn is_closed(socket: BorrowedFd<'_>) -> io::Result<bool> {
     is_over(socket, PollFlags::from_bits_retain(libc::POLLRDHUP))
 }
@@ -224,19 +216,19 @@ fn is_closed(socket: BorrowedFd<'_>) -> io::Result<bool> {
 fn is_over(socket: BorrowedFd<'_>, asked: PollFlags) -> io::Result<bool> {
     let mut waited = [PollFd::new(socket, asked)];
     poll(&mut waited, PollTimeout::ZERO)?;
-    // A state that has no name here is the one that was asked for.
+    // An unknown flag can only be the one that was requested.
     Ok(waited[0].revents().is_none_or(|found| found.intersects(PollFlags::POLLHUP | PollFlags::POLLERR)))
 }
 
 nix::ioctl_read_bad!(output_queue, libc::TIOCOUTQ, libc::c_int);
 
-/// Waits until nothing that was written is on its way any more.
+/// Waits until the socket's send queue is empty.
 async fn taken(socket: BorrowedFd<'_>) -> io::Result<()> {
     loop {
         let mut waiting = 0;
-        // SAFETY: the socket is open, and the kernel writes one number.
+        // SAFETY: the socket is open, and the kernel writes one integer.
         unsafe { output_queue(socket.as_raw_fd(), &raw mut waiting) }?;
-        // Nobody can know whether somebody who has gone has read it.
+        // If the peer is gone, it may not have read the data.
         if is_broken(socket)? {
             return Err(io::ErrorKind::ConnectionReset.into());
         }
@@ -247,7 +239,7 @@ async fn taken(socket: BorrowedFd<'_>) -> io::Result<()> {
     }
 }
 
-/// Waits for the other side's word.
+/// Waits for the peer's acknowledgement.
 async fn confirmed(stream: &mut Box<dyn ReadWrite>, wanted: &str) -> io::Result<()> {
     let mut answer = Vec::new();
     loop {
@@ -258,12 +250,12 @@ async fn confirmed(stream: &mut Box<dyn ReadWrite>, wanted: &str) -> io::Result<
             return Ok(());
         }
         if answer.len() > 1024 {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, "it confirms something else"));
+            return Err(io::Error::new(io::ErrorKind::InvalidData, "unexpected acknowledgement"));
         }
     }
 }
 
-/// Sends a datagram; one that is too large for a socket goes as a sealed file in memory, where that is taken. False when it
+/// Sends a datagram. An oversized one is passed as a sealed memfd if the server supports that. Returns false if it
 /// cannot be sent.
 async fn datagram(socket: &UnixDatagram, message: &[u8], takes_files: bool) -> io::Result<bool> {
     match socket.send(message).await {

@@ -1,4 +1,4 @@
-//! The position of a remote log driver on disk.
+//! The persisted position of a remote log driver.
 
 use std::fs;
 use std::io;
@@ -8,51 +8,50 @@ use serde::{Deserialize, Serialize};
 
 use crate::logs::message::UnderWay;
 
-/// The name of the file, beside the directory of the log.
+/// The file name, next to the log directory.
 pub const FILE: &str = "shipped.json";
 
-/// How far a log was sent.
+/// How much of a log has been sent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cursor {
-    /// The number of the file that comes next.
+    /// The number of the file to continue in.
     pub file: u64,
-    /// The place in it.
+    /// The offset in that file.
     pub offset: u64,
-    /// Long lines that were begun before it.
+    /// Long lines that started before this position and are incomplete.
     #[serde(default)]
     pub under_way: UnderWay,
-    /// What was never sent.
     #[serde(default)]
     pub lost: Lost,
 }
 
-/// What was never sent.
+/// Counts of log data that was never sent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lost {
-    /// Files of the log that were rotated away before they were read to their end.
+    /// Log files that were rotated out before they were fully read.
     #[serde(default)]
     pub files: u64,
-    /// Lines that were given up: after as many attempts as were allowed, or because the driver has no form for them.
+    /// Lines that were dropped because the retries ran out or the driver cannot encode them.
     #[serde(default)]
     pub lines: u64,
 }
 
-/// Where a cursor is kept.
+/// The file that stores a cursor.
 #[derive(Debug, Clone)]
 pub struct CursorFile {
     path: PathBuf,
 }
 
 impl CursorFile {
-    /// In a container's directory.
+    /// The cursor file in a container's directory.
     pub fn new(directory: &Path) -> Self {
         Self { path: directory.join(FILE) }
     }
 
-    /// `None` when nothing was sent yet.
+    /// Returns `None` if nothing was sent yet.
     ///
     /// # Errors
-    /// When it cannot be read: everything is then sent again, which is better than nothing of it.
+    /// Fails if the file is unreadable. The caller then resends everything, which is better than losing it.
     pub fn load(&self) -> io::Result<Option<Cursor>> {
         match fs::read(&self.path) {
             Ok(bytes) => Ok(Some(serde_json::from_slice(&bytes)?)),
@@ -61,7 +60,7 @@ impl CursorFile {
         }
     }
 
-    /// Puts it in place of the one before. It is not synced: what a power cut takes is sent twice.
+    /// Replaces the saved cursor. It is not fsynced, so a power loss causes duplicates.
     pub fn save(&self, cursor: &Cursor) -> io::Result<()> {
         stack_durable::write_unsynced(&self.path, stack_durable::PUBLIC, &serde_json::to_vec(cursor)?)
     }
@@ -72,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cursor_is_there_again_and_a_damaged_one_is_told() {
+    fn cursor_round_trips_and_corruption_is_reported() {
         let place = tempfile::tempdir().unwrap();
         let file = CursorFile::new(place.path());
         assert_eq!(file.load().unwrap(), None);

@@ -1,5 +1,5 @@
-//! Sends logs to remote drivers. It reads the files of the shim and stores its position. So nothing is lost while this process or
-//! the server is away, until files rotate away. Lines from shortly before a crash may be sent twice.
+//! Forwards logs to remote drivers by reading the shim's files and persisting its position. Nothing is lost while this
+//! process or the server is down, until files are rotated out. Lines from just before a crash may be sent twice.
 
 mod connection;
 mod cursor;
@@ -26,18 +26,18 @@ use super::options::Remote;
 use super::reader::{Reader, numbers};
 use super::{LogRecord, NamesGuard};
 
-/// How soon what is written is looked for.
+/// How often to poll for new output.
 const LOOK: Duration = Duration::from_millis(50);
-/// How seldom, where little is written.
+/// The poll interval when the log is quiet.
 const LOOK_SELDOM: Duration = Duration::from_millis(500);
-/// The longest pause between two attempts.
+/// The maximum retry backoff.
 const PAUSE: Duration = Duration::from_secs(30);
-/// How often the cursor is written while much is sent.
+/// How often the cursor is saved under load.
 const SAVE: Duration = Duration::from_secs(1);
-/// How long what a container has left is offered after its removal.
+/// How long to keep trying to send a removed container's remaining log.
 const AFTER_REMOVAL: Duration = Duration::from_secs(60);
 
-/// What there is to say of a container's delivery.
+/// The status of a container's log forwarding.
 #[derive(Debug, Clone, Default)]
 pub struct Status(Arc<Mutex<Told>>);
 
@@ -52,69 +52,62 @@ impl Status {
         change(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner));
     }
 
-    /// What is wrong, in words for people; nothing when all is well.
+    /// Human-readable problems. Empty if all is well.
     pub fn troubles(&self) -> Vec<String> {
         let told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let mut all: Vec<String> = told.trouble.iter().cloned().collect();
         if told.lost.files > 0 {
             all.push(format!(
-                "{} files of the log were rotated away before they were sent: raise cache-max-size or cache-max-file",
+                "{} log files were rotated out before they were sent: raise cache-max-size or cache-max-file",
                 told.lost.files
             ));
         }
         if told.lost.lines > 0 {
-            all.push(format!("{} lines of the log could not be sent and were given up", told.lost.lines));
+            all.push(format!("{} log lines could not be sent and were dropped", told.lost.lines));
         }
         all
     }
 }
 
-/// What is counted of all deliveries of an engine.
+/// Log forwarding metrics of all containers.
 #[derive(Debug, Clone, Default)]
 pub struct Counters {
-    /// Records that were sent.
+    /// Records sent.
     pub sent: Counter,
-    /// Attempts that failed.
+    /// Failed attempts.
     pub failures: Counter,
-    /// Lines that were given up.
+    /// Lines dropped.
     pub lost_lines: Counter,
-    /// Files that were rotated away before they were sent.
+    /// Files rotated out before they were sent.
     pub lost_files: Counter,
 }
 
-/// One delivery.
+/// The log forwarding job of one container.
 pub struct Delivery {
-    /// The container, for messages.
+    /// The container id, for messages.
     pub id: String,
-    /// Its directory, which has the cursor.
+    /// The container's directory, which holds the cursor.
     pub directory: PathBuf,
-    /// Where its log is.
+    /// The log directory.
     pub logs: PathBuf,
-    /// Where to.
     pub remote: Remote,
-    /// In which form.
     pub encoder: Encoder,
-    /// Whether the log may still grow; gone with the container.
+    /// Whether the log may still grow. Closed when the container is removed.
     pub writing: watch::Receiver<bool>,
-    /// Lends the names of the log's files.
+    /// A read lock keeps the log files from being deleted.
     pub names: Arc<tokio::sync::RwLock<()>>,
-    /// Says how it goes.
     pub status: Status,
-    /// Counts.
     pub counters: Counters,
 }
 
-/// Whether somebody is there.
-///
-/// # Errors
-/// When nobody is.
+/// Checks that the log server is reachable.
 pub async fn reach(remote: &Remote) -> Result<(), SendError> {
     Connection::open(&remote.endpoint, remote.timeout).await.map(drop)
 }
 
-/// Why a delivery is over.
+/// Why forwarding ended.
 enum Over {
-    /// The container is gone, and what it left is sent or given up.
+    /// The container was removed, and its remaining log was sent or dropped.
     Removed,
 }
 
@@ -132,18 +125,18 @@ struct Sender {
     reader: Reader,
     names: Option<NamesGuard>,
     open: Option<Open>,
-    /// The container is gone: until then what it left is offered.
+    /// Set once the container is removed: the deadline for sending the rest.
     deadline: Option<Instant>,
 }
 
 impl Delivery {
-    /// Sends until the container is gone.
+    /// Forwards the log until the container is removed.
     pub async fn run(self) {
         let file = CursorFile::new(&self.directory);
         let loaded = match file.load() {
             Ok(loaded) => loaded,
             Err(error) => {
-                tracing::warn!(container = %self.id, %error, "how far its log was sent cannot be read: all of it is sent again");
+                tracing::warn!(container = %self.id, %error, "could not read its log cursor; resending the whole log");
                 None
             }
         };
@@ -171,18 +164,18 @@ impl Sender {
     async fn run(&mut self) -> Over {
         let mut look = LOOK;
         loop {
-            // Asked before reading: what was written before the end is read after it was known.
+            // Check before reading, so that output written before the exit is not missed.
             let writing = *self.delivery.writing.borrow_and_update();
             self.take_names(writing);
             let mut records = VecDeque::new();
             let found = match self.reader.read(&mut records) {
                 Ok(found) => found,
                 Err(error) => {
-                    // What comes behind the damage is read next; a disk that fails is asked again.
+                    // The next read skips corrupt data, or retries after an I/O error.
                     tracing::warn!(
                         container = %self.delivery.id,
                         error = stack_faults::full_text(&error),
-                        "its log cannot be read to be sent"
+                        "could not read its log for forwarding"
                     );
                     sleep(LOOK_SELDOM).await;
                     if self.delivery.writing.has_changed().is_err() {
@@ -208,7 +201,7 @@ impl Sender {
                 return Over::Removed;
             }
             if !writing {
-                // Nothing comes until it is started again.
+                // There is no more output until it restarts.
                 self.open = None;
                 match self.delivery.writing.changed().await {
                     Ok(()) => {}
@@ -225,7 +218,7 @@ impl Sender {
         }
     }
 
-    /// Holds the names of the files while the log grows, and the files themselves once it does not.
+    /// Holds the names lock while the log grows, and the open files once it stops.
     fn take_names(&mut self, writing: bool) {
         if writing && self.deadline.is_none() {
             if self.names.is_none() {
@@ -240,7 +233,7 @@ impl Sender {
             tracing::warn!(
                 container = %self.delivery.id,
                 error = stack_faults::full_text(&error),
-                "its log cannot be opened to be sent"
+                "could not open its log for forwarding"
             );
         }
         self.names = None;
@@ -265,7 +258,7 @@ impl Sender {
             container = %self.delivery.id,
             files = missed,
             endpoint = %self.delivery.remote.endpoint,
-            "its log was rotated away before it was sent"
+            "its log was rotated out before it was sent"
         );
     }
 
@@ -281,21 +274,21 @@ impl Sender {
             container = %self.delivery.id,
             lines,
             endpoint = %self.delivery.remote.endpoint,
-            "lines of its log could not be sent and were given up"
+            "dropped log lines that could not be sent"
         );
     }
 
-    /// Sends records, trying again for as long as it takes, or as often as it may.
+    /// Sends records, retrying indefinitely or up to the configured limit.
     async fn send(&mut self, records: &[LogRecord]) -> Result<(), Over> {
         let mut under_way = self.cursor.under_way.clone();
         let id = &self.delivery.id;
-        // They are of one file, and end where the reader goes on.
+        // The records are from one file and end at the reader's position.
         let (file, end) = self.reader.position();
         let mut place = end.saturating_sub(records.iter().map(size_on_disk).sum());
         let lines: Vec<Line<'_>> = records
             .iter()
             .map(|record| {
-                // The same when it is sent again, and never another line's.
+                // The id is unique, and stable across resends.
                 let part = under_way.part(record, || line_id(id, file, place));
                 place += size_on_disk(record);
                 Line { time: record.time, source: record.source, text: text(record), part }
@@ -316,7 +309,7 @@ impl Sender {
         Ok(())
     }
 
-    /// How many messages were too long; `None` when the batch is given up.
+    /// Returns the number of oversized messages, or `None` if the batch was dropped.
     async fn deliver(&mut self, batch: &Batch) -> Result<Option<u64>, Over> {
         let mut pause = self.delivery.remote.retry_wait;
         let mut attempts = 0u32;
@@ -355,7 +348,7 @@ impl Sender {
         Ok(sent)
     }
 
-    /// Waits before the next attempt. The files are held meanwhile when the container ends.
+    /// Waits before the next attempt. If the container exits meanwhile, opens its files.
     async fn wait(&mut self, pause: Duration) -> Result<(), Over> {
         self.save(SAVE);
         let until = Instant::now() + pause;
@@ -371,7 +364,7 @@ impl Sender {
                         tracing::warn!(
                             container = %self.delivery.id,
                             endpoint = %self.delivery.remote.endpoint,
-                            "it was removed, and the end of its log could not be sent"
+                            "the container was removed before the end of its log could be sent"
                         );
                         return Err(Over::Removed);
                     }
@@ -389,10 +382,10 @@ impl Sender {
         let mut begins = false;
         self.delivery.status.change(|told| {
             begins = told.trouble.is_none();
-            told.trouble = Some(format!("the log is not sent: {text}"));
+            told.trouble = Some(format!("log forwarding is failing: {text}"));
         });
         if begins {
-            tracing::warn!(container = %self.delivery.id, error = text, "its log is not sent; it is kept and tried again");
+            tracing::warn!(container = %self.delivery.id, error = text, "log forwarding failed; keeping the log and retrying");
         }
     }
 
@@ -401,13 +394,13 @@ impl Sender {
         self.delivery.status.change(|told| ends = told.trouble.take().is_some());
         if ends {
             let endpoint: &Endpoint = &self.delivery.remote.endpoint;
-            tracing::info!(container = %self.delivery.id, %endpoint, "its log is sent again");
+            tracing::info!(container = %self.delivery.id, %endpoint, "log forwarding has recovered");
         }
     }
 
-    /// Writes the cursor if it has changed, unless it was written less than `age` ago.
+    /// Saves the cursor if it changed, unless it was saved less than `age` ago.
     fn save(&mut self, age: Duration) {
-        // The directory goes with the container.
+        // A removed container has no directory.
         if self.deadline.is_some() || self.cursor == self.saved || self.saved_at.elapsed() < age {
             return;
         }
@@ -415,7 +408,7 @@ impl Sender {
             Ok(()) => self.saved = self.cursor.clone(),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => {
-                tracing::warn!(container = %self.delivery.id, %error, "how far its log was sent cannot be written down");
+                tracing::warn!(container = %self.delivery.id, %error, "could not save its log cursor");
             }
         }
         self.saved_at = Instant::now();
@@ -426,7 +419,7 @@ fn size_on_disk(record: &LogRecord) -> u64 {
     u64::try_from(HEAD + record.output.len() + TAIL).unwrap_or(u64::MAX)
 }
 
-/// The name of a long line: the place where it begins.
+/// A long line's id, derived from its start position.
 fn line_id(container: &str, file: u64, place: u64) -> String {
     use sha2::Digest as _;
     let sum = sha2::Sha256::digest(format!("{container}/{file}/{place}"));

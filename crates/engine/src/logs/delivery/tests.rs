@@ -105,7 +105,7 @@ async fn soon<T>(work: impl Future<Output = T>) -> T {
     timeout(PATIENCE, work).await.expect("it takes too long")
 }
 
-/// What comes behind the header of a line of syslog.
+/// The next syslog line, without its header.
 async fn next(lines: &mut (impl AsyncBufReadExt + Unpin)) -> String {
     let mut line = String::new();
     soon(lines.read_line(&mut line)).await.unwrap();
@@ -117,7 +117,7 @@ fn numbered(lines: std::ops::Range<u32>) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn syslog_by_tcp_goes_on_after_the_receiver_and_after_the_sender_were_gone() {
+async fn syslog_over_tcp_resumes_after_receiver_and_sender_restarts() {
     let place = Fixture::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -132,7 +132,7 @@ async fn syslog_by_tcp_goes_on_after_the_receiver_and_after_the_sender_were_gone
         seen.push(next(&mut reader).await);
     }
     place.until("the cursor is written", |place| place.cursor().is_some_and(|cursor| cursor.offset > 0)).await;
-    // Nobody listens: it is told, and what is written meanwhile comes later, also from files that follow.
+    // With no listener, the problem is reported. Output written meanwhile arrives later, including from later files.
     drop((reader, listener));
     place.lines(1, 3..5);
     place.until("it is told", |place| !place.status.troubles().is_empty()).await;
@@ -147,7 +147,7 @@ async fn syslog_by_tcp_goes_on_after_the_receiver_and_after_the_sender_were_gone
     }
     assert_eq!(seen, numbered(0..8));
     place.until("all is well", |place| place.status.troubles().is_empty()).await;
-    // Another process goes on where this one was.
+    // A new process resumes from the saved position.
     place.until("the cursor is written", |place| place.cursor().is_some_and(|cursor| cursor.file == 2)).await;
     task.abort();
     let _ = task.await;
@@ -160,7 +160,7 @@ async fn syslog_by_tcp_goes_on_after_the_receiver_and_after_the_sender_were_gone
 }
 
 #[tokio::test]
-async fn what_is_rotated_away_unsent_is_counted_and_told() {
+async fn files_rotated_out_unsent_are_counted_and_reported() {
     let place = Fixture::new();
     place.lines(1, 0..2);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -169,7 +169,7 @@ async fn what_is_rotated_away_unsent_is_counted_and_told() {
     let url = format!("tcp://{address}");
     let _task = place.start("syslog", &[("syslog-address", &url)]);
     place.until("it is told", |place| !place.status.troubles().is_empty()).await;
-    // The first is being offered; the second and third are never seen.
+    // The first file is being sent; the second and third are never seen.
     for file in 1..=4 {
         place.lines(file, 10 * u32::try_from(file).unwrap()..10 * u32::try_from(file).unwrap() + 1);
     }
@@ -185,16 +185,12 @@ async fn what_is_rotated_away_unsent_is_counted_and_told() {
     }
     assert_eq!(seen, ["line 0", "line 1", "line 10", "line 40"]);
     place.until("the loss is told", |place| place.cursor().is_some_and(|cursor| cursor.lost.files == 2)).await;
-    assert!(
-        place.status.troubles()[0].starts_with("2 files of the log were rotated away"),
-        "{:?}",
-        place.status.troubles()
-    );
+    assert!(place.status.troubles()[0].starts_with("2 log files were rotated out"), "{:?}", place.status.troubles());
     assert_eq!(place.counters.lost_files.get(), 2);
 }
 
 #[tokio::test]
-async fn a_container_that_is_removed_at_once_is_sent_to_its_end() {
+async fn log_of_a_removed_container_is_sent_completely() {
     let place = Fixture::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -205,7 +201,7 @@ async fn a_container_that_is_removed_at_once_is_sent_to_its_end() {
     place.until("it is told", |place| !place.status.troubles().is_empty()).await;
     place.lines(1, 1..3);
     place.lines(2, 3..4);
-    // As the engine removes it: it has ended, and the names of its files go once nobody needs them.
+    // Mimic the engine's removal: the container exits, and its files are deleted once the lock is free.
     let Fixture { directory, writing, names, .. } = place;
     writing.send(false).unwrap();
     drop(soon(names.write()).await);
@@ -223,7 +219,7 @@ async fn a_container_that_is_removed_at_once_is_sent_to_its_end() {
 }
 
 #[tokio::test]
-async fn a_container_that_is_started_again_is_sent_on() {
+async fn forwarding_continues_after_a_container_restart() {
     let place = Fixture::new();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("tcp://{}", listener.local_addr().unwrap());
@@ -244,7 +240,7 @@ async fn a_container_that_is_started_again_is_sent_on() {
 }
 
 #[tokio::test]
-async fn syslog_by_udp_and_by_sockets_of_the_host() {
+async fn syslog_over_udp_and_unix_sockets() {
     let place = Fixture::new();
     place.lines(1, 0..1);
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
@@ -276,7 +272,7 @@ async fn syslog_by_udp_and_by_sockets_of_the_host() {
     assert_eq!(next(&mut BufReader::new(stream)).await, "line 0");
 }
 
-/// A certificate of its own for 127.0.0.1, and a listener's side of TLS with it.
+/// A self-signed certificate for 127.0.0.1, and a TLS acceptor that uses it.
 fn receiver_in_tls(place: &Path) -> (std::path::PathBuf, tokio_rustls::TlsAcceptor) {
     let made = rcgen::generate_simple_self_signed(vec!["127.0.0.1".to_owned()]).unwrap();
     let path = place.join("ca.pem");
@@ -293,14 +289,14 @@ fn receiver_in_tls(place: &Path) -> (std::path::PathBuf, tokio_rustls::TlsAccept
 }
 
 #[tokio::test]
-async fn syslog_in_tls_knows_whom_it_talks_to() {
+async fn syslog_over_tls_verifies_the_server() {
     let place = Fixture::new();
     place.lines(1, 0..2);
     let (authority, acceptor) = receiver_in_tls(place.directory.path());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("tcp+tls://{}", listener.local_addr().unwrap());
     let format = ("syslog-format", "rfc5424");
-    // Whom nobody vouches for gets nothing.
+    // An untrusted server gets nothing.
     let task = place.start("syslog", &[("syslog-address", &url), format]);
     let (stream, _) = soon(listener.accept()).await.unwrap();
     assert!(soon(acceptor.accept(stream)).await.is_err());
@@ -313,7 +309,7 @@ async fn syslog_in_tls_knows_whom_it_talks_to() {
         place.lines(1, 0..2);
         let task = place.start("syslog", &[("syslog-address", &url), format, trust]);
         let mut stream = loop {
-            // One of the first task's may still be waiting.
+            // A connection from the first task may still be queued.
             let (stream, _) = soon(listener.accept()).await.unwrap();
             if let Ok(stream) = soon(acceptor.accept(stream)).await {
                 break stream;
@@ -330,7 +326,7 @@ async fn syslog_in_tls_knows_whom_it_talks_to() {
 }
 
 #[tokio::test]
-async fn gelf_by_tcp_and_udp() {
+async fn gelf_over_tcp_and_udp() {
     let place = Fixture::new();
     let long = "y".repeat(10_000) + "\n";
     place.write(1, &[b"one\n", long.as_bytes()]);
@@ -371,7 +367,7 @@ async fn gelf_by_tcp_and_udp() {
     assert_eq!(message["short_message"], long.trim_end());
 }
 
-/// Reads one value of MessagePack, as JSON; bytes of extensions as a list.
+/// Decodes one MessagePack value to JSON. Extension bytes become a list.
 fn unpack(bytes: &mut &[u8]) -> Option<serde_json::Value> {
     fn take<'a>(bytes: &mut &'a [u8], count: usize) -> Option<&'a [u8]> {
         let (taken, rest) = bytes.split_at_checked(count)?;
@@ -423,7 +419,7 @@ async fn message(stream: &mut (impl AsyncRead + Unpin), bytes: &mut Vec<u8>) -> 
 }
 
 #[tokio::test]
-async fn fluentd_gets_long_lines_in_parts_and_what_it_did_not_confirm_again() {
+async fn fluentd_gets_long_lines_in_parts_and_unacknowledged_data_again() {
     let place = Fixture::new();
     let long = vec![b'z'; LONGEST_OUTPUT];
     place.write(1, &[b"one\n", &long, &long, b"end\n", b"\xff\n"]);
@@ -451,7 +447,7 @@ async fn fluentd_gets_long_lines_in_parts_and_what_it_did_not_confirm_again() {
     }
     assert_eq!(entries.len(), 5);
     assert_eq!(sent[2]["size"], 5);
-    // Gone without a word: it is sent once more, and the name of a long line is the same.
+    // Close without acknowledging: the data is resent, and a long line keeps its id.
     drop(first);
     let (mut second, _) = soon(listener.accept()).await.unwrap();
     let mut bytes = Vec::new();
@@ -468,7 +464,7 @@ async fn fluentd_gets_long_lines_in_parts_and_what_it_did_not_confirm_again() {
 }
 
 #[tokio::test]
-async fn fluentd_gives_up_after_as_many_attempts_as_it_is_allowed() {
+async fn fluentd_gives_up_after_the_retry_limit() {
     let place = Fixture::new();
     place.lines(1, 0..3);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -479,7 +475,7 @@ async fn fluentd_gives_up_after_as_many_attempts_as_it_is_allowed() {
     place.until("it is given up", |place| place.cursor().is_some_and(|cursor| cursor.lost.lines == 3)).await;
     assert_eq!((place.counters.failures.get(), place.counters.lost_lines.get()), (3, 3));
     let troubles = place.status.troubles();
-    assert!(troubles[1].starts_with("3 lines of the log could not be sent"), "{troubles:?}");
+    assert!(troubles[1].starts_with("3 log lines could not be sent"), "{troubles:?}");
 }
 
 #[tokio::test]
@@ -511,7 +507,7 @@ async fn the_journal_gets_fields_and_large_entries_as_sealed_files() {
         Some(ControlMessageOwned::ScmRights(all)) => all[0],
         other => panic!("{other:?}"),
     };
-    // SAFETY: the kernel has just made it for us.
+    // SAFETY: the kernel just created this descriptor, and nothing else owns it.
     let mut file = unsafe { fs::File::from_raw_fd(descriptor) };
     let seals = nix::fcntl::fcntl(&file, nix::fcntl::FcntlArg::F_GET_SEALS).unwrap();
     assert_eq!(seals & libc::F_SEAL_WRITE, libc::F_SEAL_WRITE);
@@ -520,13 +516,13 @@ async fn the_journal_gets_fields_and_large_entries_as_sealed_files() {
     file.rewind().unwrap();
     file.read_to_end(&mut found).unwrap();
     assert!(found == large);
-    // Nobody else would know what to do with a file.
+    // Only the journal accepts file descriptors.
     let mut connection = Connection::open(&Endpoint::UnixDatagram(path), Duration::from_secs(5)).await.unwrap();
     assert_eq!(soon(connection.send(&batch)).await.unwrap(), 1, "it does not fit");
 }
 
 #[tokio::test]
-async fn who_takes_nothing_is_given_up_and_asked_again() {
+async fn stalled_receiver_times_out_and_is_retried() {
     let place = Fixture::new();
     let path = place.directory.path().join("stream");
     let listener = UnixListener::bind(&path).unwrap();
@@ -535,10 +531,10 @@ async fn who_takes_nothing_is_given_up_and_asked_again() {
     let _task = place.start_to("syslog", &[("syslog-address", &url)], |remote| {
         remote.timeout = Duration::from_millis(200);
     });
-    // It is connected to, and reads nothing.
+    // Accept the connection but read nothing.
     let (_deaf, _) = soon(listener.accept()).await.unwrap();
     place.until("it is told", |place| !place.status.troubles().is_empty()).await;
-    assert!(place.status.troubles()[0].contains("nobody took it"), "{:?}", place.status.troubles());
+    assert!(place.status.troubles()[0].contains("the server did not read the data"), "{:?}", place.status.troubles());
     let (stream, _) = soon(listener.accept()).await.unwrap();
     let mut reader = BufReader::new(stream);
     assert_eq!(next(&mut reader).await, "line 0");
@@ -546,7 +542,7 @@ async fn who_takes_nothing_is_given_up_and_asked_again() {
 }
 
 #[tokio::test]
-async fn nobody_at_the_other_end_is_said_before_a_start() {
+async fn unreachable_server_is_reported_before_a_start() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let options = [("syslog-address".to_owned(), format!("tcp://{address}"))].into();

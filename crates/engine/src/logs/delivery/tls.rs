@@ -15,7 +15,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::logs::endpoint::TlsFiles;
 
-/// Makes a connection a TLS one.
+/// Performs the TLS handshake on a connection.
 pub async fn connect(stream: TcpStream, host: &str, files: &TlsFiles) -> io::Result<TlsStream<TcpStream>> {
     let config = client(files)?;
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
@@ -30,7 +30,7 @@ fn certificates(path: &Path) -> io::Result<Vec<CertificateDer<'static>>> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_file_iter(path).and_then(Iterator::collect);
     let all = in_file(path, all)?;
     if all.is_empty() {
-        return Err(io::Error::other(format!("{} holds no certificate in the format PEM", path.display())));
+        return Err(io::Error::other(format!("{} contains no PEM certificate", path.display())));
     }
     Ok(all)
 }
@@ -44,7 +44,7 @@ fn client(files: &TlsFiles) -> io::Result<ClientConfig> {
         builder.dangerous().with_custom_certificate_verifier(Arc::new(TrustsAnybody(provider)))
     } else {
         let mut roots = RootCertStore::empty();
-        // What of the host's cannot be used is not trusted; the receiver is then refused, which names it.
+        // Skip unparsable system roots. A server that needs one then fails verification with its own error.
         roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         if let Some(path) = &files.authorities {
             for certificate in certificates(path)? {
@@ -63,7 +63,7 @@ fn client(files: &TlsFiles) -> io::Result<ClientConfig> {
     }
 }
 
-/// `syslog-tls-skip-verify`: the connection is encrypted, whoever answers.
+/// For `syslog-tls-skip-verify`: encrypts the connection without verifying the server.
 #[derive(Debug)]
 struct TrustsAnybody(Arc<CryptoProvider>);
 

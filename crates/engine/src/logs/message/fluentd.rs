@@ -1,4 +1,4 @@
-//! Pure. The forward protocol of fluentd, version 1: one message with many entries.
+//! Pure. Fluentd's forward protocol, version 1: one message with many entries.
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
@@ -9,7 +9,7 @@ use crate::logs::Source;
 
 const SECOND: u64 = 1_000_000_000;
 
-/// The name of one message, which the other side repeats when it has it.
+/// The chunk id, which the server echoes in its acknowledgement.
 pub(super) fn chunk(id: [[u8; 8]; 2]) -> String {
     BASE64_STANDARD.encode(id.concat())
 }
@@ -77,7 +77,7 @@ fn record(to: &mut Vec<u8>, pairs: &[(String, String)], line: &Line<'_>) {
     }
 }
 
-/// Whether it is the map `{"ack": wanted}`.
+/// Whether the response is the map `{"ack": wanted}`.
 pub(super) fn acknowledges(answer: &[u8], wanted: &str) -> bool {
     let found = || {
         let (&0x81, rest) = answer.split_first()? else { return None };

@@ -1,4 +1,4 @@
-//! Pure. Graylog's extended log format, version 1.1, and its datagrams.
+//! Pure. The Graylog Extended Log Format (GELF) 1.1, and its UDP chunking.
 
 use std::io::Write as _;
 
@@ -12,14 +12,14 @@ use super::syslog::severity;
 use crate::logs::options::GelfCompression;
 use crate::logs::subject::{Attributes, Subject};
 
-/// A datagram is no longer, so that networks do not split it.
+/// Maximum datagram size, chosen to avoid fragmentation.
 const DATAGRAM: usize = 1420;
-/// Two bytes that say so, the message's eight, the number of the part and of all parts.
+/// The chunk header: two magic bytes, an eight-byte message id, the chunk's index and the chunk count.
 const HEAD: usize = 12;
-/// No message has more parts.
+/// Maximum chunks per message.
 const MOST: usize = 128;
 
-/// What is the same in every message.
+/// The fields that are the same in every message.
 #[derive(Debug, Clone)]
 pub(super) struct Fixed {
     host: String,
@@ -51,7 +51,7 @@ impl Fixed {
         message.insert("version".to_owned(), "1.1".into());
         message.insert("host".to_owned(), self.host.as_str().into());
         message.insert("short_message".to_owned(), String::from_utf8_lossy(line.text).into());
-        // A number of milliseconds as a decimal fraction, without what a floating point number adds to it.
+        // Format the milliseconds as a decimal fraction, avoiding floating-point rounding.
         let milliseconds = line.time / 1_000_000;
         let time: Value = serde_json::from_str(&format!("{}.{:03}", milliseconds / 1000, milliseconds % 1000))
             .unwrap_or_else(|_| 0.into());
@@ -63,7 +63,7 @@ impl Fixed {
 }
 
 fn compressed(message: &[u8], compression: GelfCompression, level: u32) -> Vec<u8> {
-    // Nothing that writes to memory fails.
+    // Writing to memory cannot fail.
     let made = match compression {
         GelfCompression::None => return message.to_vec(),
         GelfCompression::Gzip => {
@@ -78,7 +78,7 @@ fn compressed(message: &[u8], compression: GelfCompression, level: u32) -> Vec<u
     made.unwrap_or_else(|_| message.to_vec())
 }
 
-/// A message in one datagram, or in several; `None` when it is too long.
+/// Splits a message into datagrams. `None` if it is too long.
 pub(super) fn datagrams(message: &[u8], compression: GelfCompression, level: u32, id: [u8; 8]) -> Option<Vec<Vec<u8>>> {
     let bytes = compressed(message, compression, level);
     if bytes.len() <= DATAGRAM {

@@ -1,4 +1,4 @@
-//! Pure. Entries of systemd's journal in its native protocol: a line for each field, or a length for fields with several lines.
+//! Pure. The systemd journal's native protocol: one line per field, or a length prefix for multi-line values.
 
 use jiff::Timestamp;
 
@@ -18,7 +18,8 @@ fn field(to: &mut Vec<u8>, name: &str, value: &[u8]) {
     to.push(b'\n');
 }
 
-/// A name that the journal takes: upper case, digits and underscores, none of them at the beginning; at most 64 characters.
+/// Converts a key to a valid journal field name: at most 64 upper-case letters, digits and underscores, starting with a
+/// letter.
 fn name(key: &str) -> String {
     let name: String = key
         .chars()
@@ -37,7 +38,7 @@ fn name(key: &str) -> String {
     }
 }
 
-/// What is the same in every entry of a container.
+/// The fields that are the same in every entry of a container.
 pub(super) fn fields(subject: &Subject, tag: &str, attributes: &Attributes) -> Vec<u8> {
     let mut fields = Vec::new();
     for (name, value) in [
@@ -58,7 +59,7 @@ pub(super) fn fields(subject: &Subject, tag: &str, attributes: &Attributes) -> V
     fields
 }
 
-/// One entry.
+/// Encodes one entry.
 pub(super) fn entry(fields: &[u8], line: &Line<'_>) -> Vec<u8> {
     let mut entry = Vec::with_capacity(fields.len() + line.text.len() + 256);
     field(&mut entry, "MESSAGE", line.text);

@@ -14,31 +14,30 @@ use super::subject::{Attributes, Subject};
 use super::{LogRecord, Source};
 use stack_shim::log_record::LONGEST_OUTPUT;
 
-/// A line, or a part of one, without its line end.
+/// A line or part of one, without its newline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Line<'a> {
     /// Nanoseconds since the Unix epoch.
     pub time: u64,
-    /// Where it came from.
     pub source: Source,
-    /// As it was written.
+    /// The raw bytes.
     pub text: &'a [u8],
-    /// `None` when it is whole.
+    /// `None` for a complete line.
     pub part: Option<Part>,
 }
 
-/// Which part of a line that is too long for one record.
+/// One part of a line that is too long for a single record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Part {
-    /// The same for all parts of the line, and no other.
+    /// Shared by all parts of the line, and unique to it.
     pub id: String,
-    /// From 1 on.
+    /// Starts at 1.
     pub ordinal: u64,
-    /// No other one follows.
+    /// Whether this is the final part.
     pub last: bool,
 }
 
-/// The long lines that are under way: part of what is remembered of how far a log was sent.
+/// The incomplete long lines. Saved as part of the log cursor.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UnderWay {
     #[serde(default)]
@@ -48,9 +47,9 @@ pub struct UnderWay {
 }
 
 impl UnderWay {
-    /// Which part of its line a record is. `begins` names the line, if it begins here.
+    /// Determines which part of its line a record is. `begins` supplies the id if the line starts here.
     pub fn part(&mut self, record: &LogRecord, begins: impl FnOnce() -> String) -> Option<Part> {
-        // A shorter one that has no line end is the end of all output.
+        // A shorter record without a newline is the end of the output.
         let goes_on = record.partial && record.output.len() >= LONGEST_OUTPUT;
         let state = match record.source {
             Source::Stdout => &mut self.output,
@@ -73,18 +72,18 @@ pub fn text(record: &LogRecord) -> &[u8] {
     record.output.strip_suffix(b"\n").unwrap_or(&record.output)
 }
 
-/// Messages that were made of some lines.
+/// The encoded messages for some lines.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Each is a datagram, or what comes next in a connection.
+    /// Each is a datagram, or the next bytes of a stream.
     pub messages: Vec<Vec<u8>>,
-    /// What the other side says when it has them.
+    /// The acknowledgement to expect from the server.
     pub acknowledgement: Option<String>,
-    /// Lines that cannot be told in the driver's form.
+    /// The number of lines that the driver cannot encode.
     pub unfit: u64,
 }
 
-/// Makes messages of one container's lines.
+/// Encodes one container's lines as messages.
 #[derive(Debug, Clone)]
 pub struct Encoder {
     format: Format,
@@ -104,17 +103,17 @@ enum Kind {
     Gelf(gelf::Fixed),
 }
 
-/// What the messages of this host have in common.
+/// The properties shared by all messages from this host.
 #[derive(Debug, Clone)]
 pub struct Sender {
-    /// Of the process that sends.
+    /// The pid of the sending process.
     pub pid: u32,
-    /// Of times that have no zone.
+    /// The time zone for formats without an offset.
     pub zone: TimeZone,
 }
 
 impl Encoder {
-    /// For the output of `subject`; `None` where it is not sent.
+    /// Creates an encoder for `subject`. `None` if its log is not forwarded.
     pub fn new(plan: &Plan, subject: &Subject, sender: Sender) -> Option<Self> {
         let remote = plan.remote.as_ref()?;
         let tag = plan.tag.clone().unwrap_or_default().of(subject);
@@ -133,7 +132,7 @@ impl Encoder {
             Format::Fluentd { .. } => {
                 let mut pairs = vec![
                     ("container_id".to_owned(), subject.id.clone()),
-                    // Docker's name has the slash here, and rules that people have match it.
+                    // Docker includes the slash here, and users' rules match it.
                     ("container_name".to_owned(), format!("/{}", subject.name)),
                 ];
                 pairs.extend(attributes.of(subject, str::to_owned));
@@ -144,10 +143,10 @@ impl Encoder {
         Some(Self { format: remote.format, tag, kind, datagrams })
     }
 
-    /// The messages of some lines. `id` is another one each time that it is asked.
+    /// Encodes some lines. `id` must return a new value on each call.
     pub fn encode(&self, lines: &[Line<'_>], mut id: impl FnMut() -> [u8; 8]) -> Batch {
         let mut batch = Batch::default();
-        // Graylog refuses a message without text.
+        // Graylog rejects empty messages.
         let has_text = |line: &&Line<'_>| !line.text.is_empty();
         match (&self.kind, self.format) {
             (Kind::Syslog(header), _) => batch.messages.extend(lines.iter().map(|line| header.message(line))),
@@ -172,14 +171,14 @@ impl Encoder {
                 message.push(0);
                 message
             })),
-            // A driver has one form, made of the same options.
+            // Unreachable: the kind and the format come from the same options.
             (Kind::Fluentd(_), _) => {}
         }
         batch
     }
 }
 
-/// Whether an answer of fluentd confirms what was sent.
+/// Whether a fluentd response acknowledges the sent chunk.
 pub fn acknowledges(answer: &[u8], wanted: &str) -> bool {
     fluentd::acknowledges(answer, wanted)
 }

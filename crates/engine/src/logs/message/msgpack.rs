@@ -1,16 +1,16 @@
 //! Pure. The subset of MessagePack for fluentd's protocol.
 
-/// The head of an array.
+/// Writes an array header.
 pub(super) fn array(to: &mut Vec<u8>, length: usize) {
     head(to, length, (0x90, 15), None, (0xdc, 0xdd));
 }
 
-/// The head of a map.
+/// Writes a map header.
 pub(super) fn map(to: &mut Vec<u8>, length: usize) {
     head(to, length, (0x80, 15), None, (0xde, 0xdf));
 }
 
-/// A text, which may hold any bytes.
+/// Writes a string, which may contain any bytes.
 pub(super) fn text(to: &mut Vec<u8>, bytes: &[u8]) {
     head(to, bytes.len(), (0xa0, 31), Some(0xd9), (0xda, 0xdb));
     to.extend_from_slice(bytes);
@@ -31,7 +31,7 @@ fn head(to: &mut Vec<u8>, length: usize, (fixed, most): (u8, u8), byte: Option<u
     }
 }
 
-/// A number that is not negative.
+/// Writes an unsigned integer.
 pub(super) fn number(to: &mut Vec<u8>, value: u64) {
     if let Ok(small) = u8::try_from(value) {
         if small >= 0x80 {
@@ -50,12 +50,12 @@ pub(super) fn number(to: &mut Vec<u8>, value: u64) {
     }
 }
 
-/// Reads a text, and what is behind it. `None` when there is none.
+/// Reads a string and returns it with the remaining bytes. `None` if the input is not a string.
 pub(super) fn read_text(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&first, rest) = bytes.split_first()?;
     let (width, length) = match first {
         0xa0..=0xbf => (0, usize::from(first & 0x1f)),
-        // Texts and bytes.
+        // Accept both str and bin types.
         0xd9 | 0xc4 => (1, usize::from(*rest.first()?)),
         0xda | 0xc5 => (2, usize::from(u16::from_be_bytes(rest.get(..2)?.try_into().ok()?))),
         _ => return None,

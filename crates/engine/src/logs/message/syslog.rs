@@ -7,19 +7,19 @@ use super::{Line, Sender};
 use crate::logs::Source;
 use crate::logs::options::SyslogLayout;
 
-/// What is the same in every line.
+/// The header fields that are the same in every line.
 #[derive(Debug, Clone)]
 pub(super) struct Header {
     pub facility: u8,
     pub layout: SyslogLayout,
-    /// Each message says how long it is, as RFC 5425 wants it within TLS.
+    /// Prefix each message with its length, as RFC 5425 requires over TLS.
     pub framed: bool,
     pub tag: String,
     pub host: String,
     pub sender: Sender,
 }
 
-/// Output is of the level `info`, errors are of `err`.
+/// Stdout is `info`, stderr is `err`.
 pub(super) fn severity(source: Source) -> u8 {
     match source {
         Source::Stdout => 6,
@@ -33,7 +33,7 @@ fn at(time: u64, zone: &TimeZone, format: &str) -> String {
     time.strftime(format).to_string()
 }
 
-/// As RFC 3339 has it: no offset is `Z`.
+/// Formats a time with an RFC 3339 offset, using `Z` for UTC.
 fn zoned(time: u64, zone: &TimeZone, format: &str) -> String {
     let text = at(time, zone, format);
     text.strip_suffix("+00:00").map(|text| format!("{text}Z")).unwrap_or(text)

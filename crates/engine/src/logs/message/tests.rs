@@ -37,7 +37,7 @@ fn texts(encoder: &Encoder, lines: &[Line<'_>]) -> Vec<String> {
 }
 
 #[test]
-fn syslog_lines_are_as_the_standards_have_them() {
+fn syslog_lines_follow_the_standards() {
     let error = Line { source: Source::Stderr, ..line(b"went wrong") };
     let lines = [line(b"hello"), error];
     let of = |options: &[(&str, &str)]| texts(&encoder("syslog", options), &lines);
@@ -55,16 +55,16 @@ fn syslog_lines_are_as_the_standards_have_them() {
     let options = [("syslog-format", "rfc5424micro"), ("syslog-address", "tcp+tls://h"), ("tag", "t")];
     let text = texts(&encoder_in(berlin.clone(), "syslog", &options), &lines[..1]);
     assert_eq!(text, ["61 <30>1 2023-11-14T23:13:20.123456+01:00 host-1 t 42 t - hello\n"]);
-    // A day of one digit, in the host's zone.
+    // A single-digit day, in the host's time zone.
     let day = Line { time: 1_699_050_000_000_000_000, ..line(b"x") };
     assert_eq!(texts(&encoder_in(berlin, "syslog", &[("tag", "t")]), &[day]), ["<30>Nov  3 23:20:00 t[42]: x\n"]);
-    // Bytes are as they were written.
+    // Bytes are passed through unchanged.
     let message = messages(&encoder("syslog", &[("tag", "t")]), &[line(b"\xff\0")]);
     assert!(message[0].ends_with(b"]: \xff\0\n"));
 }
 
 #[test]
-fn journal_entries_have_the_fields_of_dockers() {
+fn journal_entries_have_the_same_fields_as_docker() {
     let options = [("labels", "team"), ("labels-regex", "^com"), ("env", "LANG")];
     let part = Part { id: "abc".to_owned(), ordinal: 2, last: false };
     let long = Line { part: Some(part), source: Source::Stderr, ..line(b"part") };
@@ -75,7 +75,7 @@ fn journal_entries_have_the_fields_of_dockers() {
         CONTAINER_NAME=web\nCONTAINER_TAG=0123456789ab\nIMAGE_NAME=nginx:1\nSYSLOG_IDENTIFIER=0123456789ab\n\
         COM_EXAMPLE_A=1\nCOM_EXAMPLE_B=2\nLANG=C\nTEAM=blue\n";
     assert_eq!(text, [expected]);
-    // What has a line end of its own is told with its length.
+    // A value with a newline is length-prefixed.
     let mut subject = example();
     subject.environment.push("_1 two=a\nb".to_owned());
     let options = [("env-regex", "two")].map(|(key, value)| (key.to_owned(), value.to_owned())).into();
@@ -153,13 +153,13 @@ fn gelf_messages_are_json() {
         "\0"
     );
     assert_eq!(text, [expected]);
-    // Graylog refuses a message without text.
+    // Graylog rejects empty messages.
     assert_eq!(texts(&encoder("gelf", &options), &[line(b""), line(b"x")]).len(), 1);
     let by_datagrams = encoder("gelf", &[("gelf-address", "udp://host:12201")]);
     assert_eq!(messages(&by_datagrams, &[line(b""), line(b"x"), line(b"")]).len(), 1);
 }
 
-/// Puts the datagrams of one message together, as a receiver does.
+/// Reassembles a message's datagrams, like a receiver.
 fn together(datagrams: &[Vec<u8>]) -> Vec<u8> {
     let bytes = if datagrams.len() == 1 && !datagrams[0].starts_with(&[0x1e, 0x0f]) {
         datagrams[0].clone()
@@ -196,7 +196,7 @@ proptest! {
 }
 
 #[test]
-fn a_message_of_too_many_datagrams_is_counted() {
+fn message_with_too_many_chunks_is_counted_as_dropped() {
     let options = [("gelf-address", "udp://host:12201"), ("gelf-compression-type", "none")];
     let long = vec![b'x'; 200_000];
     let batch = encoder("gelf", &options).encode(&[line(&long), line(b"short")], || [0; 8]);
@@ -204,7 +204,7 @@ fn a_message_of_too_many_datagrams_is_counted() {
 }
 
 #[test]
-fn parts_of_a_long_line_are_told() {
+fn parts_of_a_long_line_are_numbered() {
     let record =
         |source, length, partial| LogRecord { time: 1, source, output: Bytes::from(vec![b'x'; length]), partial };
     let mut lines = UnderWay::default();
@@ -217,6 +217,6 @@ fn parts_of_a_long_line_are_told() {
     assert_eq!(part(&record(Source::Stderr, 10, false), "c"), None);
     assert_eq!(part(&record(Source::Stdout, LONGEST_OUTPUT, true), "d"), whole("b", 2, false));
     assert_eq!(part(&record(Source::Stdout, 1, false), "e"), whole("b", 3, true));
-    // The end of all output without a line end.
+    // The output ends without a newline.
     assert_eq!(part(&record(Source::Stdout, 5, true), "f"), None);
 }
