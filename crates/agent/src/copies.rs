@@ -1,5 +1,5 @@
-//! Copies of the cluster's images. The leader names the manifests that this host keeps; missing content comes from other hosts. A copy
-//! is a pin `copy/DIGEST` in the image store.
+//! Replicas of the cluster's images. The leader assigns the manifests that this host keeps, and missing content is
+//! fetched from other hosts. A copy is a `copy/DIGEST` pin in the image store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::watch::Session;
 
-/// The start of the names of pins.
+/// The prefix of the pin names.
 pub const COPY: &str = "copy/";
-/// After a failure the host tries again in this time.
+/// Retry delay after a failure.
 const RETRY: Duration = Duration::from_secs(2);
 
-/// The check of all copies takes at most one part in this many of the time, so that a push does not pay for all earlier ones.
+/// Checking all copies may use at most 1/`CHECK_SHARE` of the time, so that a push does not pay for all earlier ones.
 const CHECK_SHARE: u32 = 100;
 
 /// The pin of a copy.
@@ -27,13 +27,13 @@ pub fn pin_name(manifest: &Digest) -> String {
     format!("{COPY}{manifest}")
 }
 
-/// The blobs of a copy, with the manifest itself.
+/// A copy's blobs, including the manifest itself.
 #[must_use]
 pub fn content(manifest: &Digest, summary: &ManifestSummary) -> BTreeSet<Digest> {
     std::iter::once(manifest).chain(summary.blobs.keys()).cloned().collect()
 }
 
-/// The copies whose content is whole.
+/// The copies whose content is complete.
 async fn present(images: &ImageStore) -> Result<BTreeSet<Digest>, String> {
     let images = images.clone();
     let look = move || {
@@ -47,7 +47,8 @@ async fn present(images: &ImageStore) -> Result<BTreeSet<Digest>, String> {
     tokio::task::spawn_blocking(look).await.map_err(|error| error.to_string())?
 }
 
-/// Removes all copies but `kept` and `wanted`, and completes the latter as far as other hosts have their content.
+/// Removes all copies except `kept` and `wanted`, and fetches the latter's missing content from other hosts where
+/// possible.
 async fn match_copies(
     images: &ImageStore,
     kept: &BTreeSet<Digest>,
@@ -72,12 +73,12 @@ async fn match_copies(
         for blob in blobs.iter().filter(|blob| images.blob_bytes(blob).is_none()) {
             let bytes = summary.blobs.get(blob).copied().unwrap_or(summary.bytes);
             if let Err(error) = images.copy_from_peers(manifest, blob, Some(bytes)).await {
-                tracing::warn!(error = failed(&error), %manifest, %blob, "a copy of an image is not complete yet");
+                tracing::warn!(error = failed(&error), %manifest, %blob, "an image copy is not complete yet");
                 break;
             }
         }
     }
-    // The copy has taken over from the push, so the removal of the image frees its space.
+    // The copy now pins the content, so drop the push's pin. Removing the image then frees its space.
     let pushed = pins.keys().filter_map(|name| name.strip_prefix(UPLOAD_PIN)?.parse::<Digest>().ok());
     let blobs = |manifest: Digest| match wanted.get(&manifest) {
         Some(summary) => Some(content(&manifest, summary)),
@@ -89,9 +90,9 @@ async fn match_copies(
 
 struct Keeper {
     images: ImageStore,
-    /// The copies whose content is whole.
+    /// The copies whose content is complete.
     whole: BTreeSet<Digest>,
-    /// The generation that they match. With 0 the leader answers at once.
+    /// The generation that they match. With 0, the leader responds immediately.
     known: u64,
     next_check: Instant,
 }
@@ -109,7 +110,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// False: a copy is not complete yet.
+    /// Returns false if a copy is still incomplete.
     async fn follow(&mut self, CopiesNews { generation, copies, dropped }: CopiesNews) -> Result<bool, String> {
         self.known = 0;
         self.whole.retain(|manifest| dropped.as_ref().is_some_and(|dropped| !dropped.contains(manifest)));
@@ -124,28 +125,28 @@ impl Keeper {
         Ok(has_all)
     }
 
-    /// False: the next attempt should wait.
+    /// Returns false if the next attempt should be delayed.
     async fn exchange(&mut self, session: &Session) -> Result<bool, String> {
         self.check().await?;
         match session.copies(self.known, self.whole.clone()).await {
             Ok(Some(news)) => self.follow(news).await,
             Ok(None) => Ok(true),
             Err(error) => {
-                tracing::debug!(%error, "the leader does not say which images to keep");
+                tracing::debug!(%error, "could not get the list of images to keep from the leader");
                 Ok(false)
             }
         }
     }
 }
 
-/// Keeps the copies of this host until told to stop.
+/// Maintains this host's copies until `stop`.
 pub async fn keep(images: ImageStore, session: Arc<Session>, stop: CancellationToken) {
     let mut keeper = Keeper { images, whole: BTreeSet::new(), known: 0, next_check: Instant::now() };
     let rounds = async {
         loop {
             let exchanged = keeper.exchange(&session).await;
             if let Err(error) = &exchanged {
-                tracing::warn!(error, "copies of images are not as they should be");
+                tracing::warn!(error, "could not reconcile the image copies");
                 keeper.next_check = Instant::now();
             }
             if exchanged != Ok(true) {

@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use stack_engine::container::{ContainerConfig, ContainerMount, ContainerMountSource};
 use stack_model::swarm::{READ_ONLY_SOCKET, SOCKET, USUAL_SOCKETS};
 
-/// The socket that a mount means. `is_there`: whether the host has a socket in the usual place, which goes first.
+/// Resolves the socket that a mount refers to. `is_there` checks for a socket at the standard path, which takes
+/// precedence.
 fn meant(path: &Path, run: &Path, is_there: impl FnOnce() -> bool) -> Option<PathBuf> {
     if path == Path::new(READ_ONLY_SOCKET) {
         return Some(run.join("docker-read-only.sock"));
@@ -15,7 +16,7 @@ fn meant(path: &Path, run: &Path, is_there: impl FnOnce() -> bool) -> Option<Pat
     (path == Path::new(SOCKET) || (is_usual && !is_there())).then(|| run.join("docker.sock"))
 }
 
-/// Gives the mounts of a container the sockets of this host.
+/// Points a container's socket mounts to this host's sockets.
 pub fn give(config: &mut ContainerConfig, run: &Path) {
     for ContainerMount { source, .. } in &mut config.mounts {
         if let ContainerMountSource::Bind { path, .. } = source
@@ -31,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mount_gets_the_socket_that_it_means() {
+    fn mount_resolves_to_the_intended_socket() {
         let meant = |path: &str, is_there| {
             meant(Path::new(path), Path::new("/r"), || is_there).map(|path| path.display().to_string())
         };

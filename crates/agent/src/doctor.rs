@@ -1,7 +1,7 @@
-//! Checks of this host for `stack doctor`, and of its connections to the others.
+//! Checks of this host and its connectivity for `stack doctor`.
 //!
-//! All hosts send probes to the port of the overlay networks at the same time, and listen for the probes of the others. They read
-//! copies of the packets, because the kernel owns the port and drops everything except VXLAN.
+//! All hosts simultaneously send probes to the overlay network port and listen for each other's. They capture the
+//! packets with a raw socket, because the kernel owns the port and drops everything except VXLAN.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,40 +27,38 @@ use crate::networks::HostNetworks;
 use crate::reconcile::now;
 use crate::watch::Twin;
 
-/// The others may begin so much later.
+/// How much later other hosts may start.
 const GET_READY: Duration = Duration::from_millis(700);
-/// Between the rounds of packets: one that is lost is no firewall.
+/// Delay between probe rounds. A single lost packet does not imply a firewall.
 const ROUND: Duration = Duration::from_millis(250);
 const ROUNDS: u32 = 3;
-/// Packets may take so long.
+/// How long to wait for packets in flight.
 const LINGER: Duration = Duration::from_millis(700);
-/// A host that does not take a connection in this time is not reached.
+/// Connect timeout, after which a host counts as unreachable.
 const CONNECT: Duration = Duration::from_secs(2);
-/// What is tried, in bytes with the IP header: what every IPv6 link must pass, what tunnels leave of Ethernet, Ethernet, and
-/// what larger links pass. Those that are larger than the interface's are not sent.
+/// Probe sizes in bytes, including the IP header: the IPv6 minimum, typical tunnel MTUs, Ethernet, and jumbo frames.
+/// Sizes above the interface's MTU are not sent.
 const SIZES: [u32; 9] = [1280, 1350, 1400, 1450, 1480, 1492, 1500, 4000, 9000];
-/// The magic, the nonce, the sender.
+/// Magic, nonce and sender.
 const PROBE_HEADER: usize = 8 + 8 + 16;
 const UDP_HEADER: u32 = 8;
 
-/// Who is examined.
+/// The host being checked.
 #[derive(Debug, Clone)]
 pub struct Patient {
-    /// This host.
     pub node: NodeId,
-    /// Its cluster.
     pub cluster_id: String,
     /// Why the last scheduled backup of the cluster failed on this host.
     pub backup_failure: tokio::sync::watch::Receiver<Option<String>>,
-    /// Where the engine keeps everything.
+    /// The engine's state directory.
     pub state_directory: PathBuf,
-    /// By which encrypted networks send.
+    /// The tunnels of encrypted networks.
     pub tunnels: Arc<Tunnels>,
-    /// Another host with this one's identity.
+    /// A clone: another host with this host's identity.
     pub twin: Twin,
 }
 
-/// Examines this host.
+/// Runs the checks on this host.
 pub async fn examine(
     engine: &Engine,
     networks: &HostNetworks,
@@ -77,7 +75,7 @@ pub async fn examine(
         let failure = match tokio::time::timeout(CONNECT, tokio::net::TcpStream::connect(host.address)).await {
             Ok(Ok(_connected)) => None,
             Ok(Err(error)) => Some(error.to_string()),
-            Err(_elapsed) => Some(format!("no answer within {} s", CONNECT.as_secs())),
+            Err(_elapsed) => Some(format!("no response within {} s", CONNECT.as_secs())),
         };
         Reached { node: host.node, failure }
     }));
@@ -90,12 +88,12 @@ pub async fn examine(
     findings.extend(on_networks);
     findings.extend(patient.twin.get().map(of_twin));
     findings.extend(patient.backup_failure.borrow().as_ref().map(|reason| {
-        let text = format!("the last backup of the cluster failed: {reason}");
+        let text = format!("the last cluster backup failed: {reason}");
         Finding::of(
             "backup",
             Verdict::Failure,
             text,
-            "check the `backup_` settings in stackd.toml; it is retried each minute",
+            "check the `backup_` settings in stackd.toml; the backup is retried every minute",
         )
     }));
     findings.extend(of_engine(engine));
@@ -112,9 +110,9 @@ pub async fn examine(
     HostExamination { clock_milliseconds: now().0, findings, reached, heard, data_port: DEFAULT_PORT, overhead }
 }
 
-/// Sends packets to all these hosts, and answers whose arrived here.
+/// Sends probes to all these hosts, and returns the probes received from them.
 fn probe(own: NodeId, nonce: u64, others: &[IpAddr]) -> io::Result<Vec<Heard>> {
-    // One of a family that the host does not have hears nothing.
+    // Open one listener per address family that the other hosts use.
     let families: BTreeSet<bool> = others.iter().map(IpAddr::is_ipv6).collect();
     let mut listeners = Vec::new();
     for is_ipv6 in families {
@@ -131,7 +129,7 @@ fn probe(own: NodeId, nonce: u64, others: &[IpAddr]) -> io::Result<Vec<Heard>> {
         for _round in 0..ROUNDS {
             for &other in others {
                 if let Err(error) = send(own, nonce, other) {
-                    // The other one says that it heard nothing.
+                    // The other host reports that it received nothing.
                     tracing::debug!(%other, %error, "cannot send packets");
                 }
             }
@@ -139,7 +137,7 @@ fn probe(own: NodeId, nonce: u64, others: &[IpAddr]) -> io::Result<Vec<Heard>> {
         }
         let mut heard: BTreeMap<NodeId, Heard> = BTreeMap::new();
         for listening in listening {
-            let found = listening.join().map_err(|_panic| io::Error::other("a listener ended in a panic"))??;
+            let found = listening.join().map_err(|_panic| io::Error::other("a listener panicked"))??;
             for one in found {
                 let entry = heard.entry(one.node).or_insert_with(|| one.clone());
                 entry.largest = entry.largest.max(one.largest);
@@ -150,12 +148,12 @@ fn probe(own: NodeId, nonce: u64, others: &[IpAddr]) -> io::Result<Vec<Heard>> {
     })
 }
 
-/// Hears a copy of every UDP packet that this host takes, after its firewall.
+/// A raw socket that receives a copy of every UDP packet that passes this host's firewall.
 fn listener(is_ipv6: bool) -> io::Result<OwnedFd> {
     let family = if is_ipv6 { AddressFamily::Inet6 } else { AddressFamily::Inet };
     let socket = socket::socket(family, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::Udp)?;
     socket::setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::new(0, 100_000))?;
-    // A busy host's other packets come here, too.
+    // A busy host's other packets arrive here too.
     let _ = socket::setsockopt(&socket, sockopt::RcvBuf, &(4 * 1024 * 1024));
     Ok(socket)
 }
@@ -175,7 +173,7 @@ fn listen(socket: &OwnedFd, is_ipv6: bool, nonce: u64, until: Instant) -> io::Re
     Ok(heard)
 }
 
-/// What a packet says, if it is one of this examination. A raw socket of IPv4 shows the IP header, one of IPv6 does not.
+/// Parses a packet if it is a probe of this run. An IPv4 raw socket includes the IP header; an IPv6 one does not.
 fn read(packet: &[u8], is_ipv6: bool, nonce: u64) -> Option<Heard> {
     let (header, whole) =
         if is_ipv6 { (0, packet.len() + 40) } else { (usize::from(packet.first()? & 0x0F) * 4, packet.len()) };
@@ -196,7 +194,7 @@ fn read(packet: &[u8], is_ipv6: bool, nonce: u64) -> Option<Heard> {
     Some(Heard { node, largest, largest_sent: largest_sent.unwrap_or(largest) })
 }
 
-/// Sends one packet of each size, none of which may be divided on its way.
+/// Sends one packet of each size, with fragmentation disabled.
 fn send(own: NodeId, nonce: u64, to: IpAddr) -> io::Result<()> {
     let anywhere = if to.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { IpAddr::V6(Ipv6Addr::UNSPECIFIED) };
     let socket = UdpSocket::bind(SocketAddr::new(anywhere, 0))?;
@@ -211,7 +209,7 @@ fn send(own: NodeId, nonce: u64, to: IpAddr) -> io::Result<()> {
         packet.resize(usize::try_from(size.saturating_sub(header)).unwrap_or(0).max(packet.len()), 0);
         packet
     };
-    // The largest first: the others say then how large it was.
+    // Send the largest first, so that the other packets can carry its size.
     let mut largest = 0;
     let mut outcome = Err(io::ErrorKind::InvalidInput.into());
     for size in SIZES.into_iter().rev() {
@@ -220,7 +218,7 @@ fn send(own: NodeId, nonce: u64, to: IpAddr) -> io::Result<()> {
                 largest = largest.max(size);
                 outcome = Ok(());
             }
-            // More than the interface takes.
+            // The packet exceeds the interface's MTU.
             Err(error) if error.raw_os_error() == Some(libc::EMSGSIZE) => {}
             Err(error) => outcome = Err(error),
         }
@@ -228,7 +226,7 @@ fn send(own: NodeId, nonce: u64, to: IpAddr) -> io::Result<()> {
     outcome
 }
 
-/// Packets are sent whole, whatever was learnt of the path, or not at all.
+/// Disables fragmentation and ignores the cached path MTU.
 fn whole_packets_only(socket: &UdpSocket, is_ipv6: bool) -> io::Result<()> {
     let (level, option, value) = if is_ipv6 {
         (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE)
@@ -236,53 +234,52 @@ fn whole_packets_only(socket: &UdpSocket, is_ipv6: bool) -> io::Result<()> {
         (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE)
     };
     let length = libc::socklen_t::try_from(size_of_val(&value)).map_err(io::Error::other)?;
-    // SAFETY: the descriptor is open, and the value lives as long as the call.
+    // SAFETY: the descriptor is open, and the value outlives the call.
     let set = unsafe { libc::setsockopt(socket.as_raw_fd(), level, option, (&raw const value).cast(), length) };
     if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 fn of_twin(address: SocketAddr) -> Finding {
-    let text = format!("the host at {address} has a copy of this one's disk, and is refused");
-    let remedy = "switch it off, or give it an identity of its own: docs/operations.md, \"Copied disks\"";
+    let text = format!("the host at {address} has a copy of this host's disk and is being rejected");
+    let remedy = "shut it down, or give it its own identity: docs/operations.md, \"Copied disks\"";
     Finding::of("identity", Verdict::Failure, text, remedy)
 }
 
 fn of_engine(engine: &Engine) -> Vec<Finding> {
     let told = engine.warnings().into_iter().chain(engine.networks().warnings());
     let mut findings: Vec<Finding> =
-        told.map(|text| Finding::of("engine", Verdict::Warning, text, "the log of stackd says more")).collect();
+        told.map(|text| Finding::of("engine", Verdict::Warning, text, "see the stackd log for details")).collect();
     let users = engine.user_namespaces();
     if users.by_default && engine.user_namespaces_refusal().is_none() {
-        let text =
-            format!("containers have them, with {} ids of the host from {} on", users.ids.count, users.ids.first);
+        let text = format!("enabled for containers, with {} host ids starting at {}", users.ids.count, users.ids.first);
         findings.push(Finding::fine("user namespaces", text));
     }
     let missing = stack_engine::cgroup::missing_limits(engine.hierarchies());
     findings.push(if missing.is_empty() {
-        Finding::fine("control groups", "limits of memory, processors and processes can be set")
+        Finding::fine("control groups", "memory, CPU and process limits can be set")
     } else {
         let text = format!("limits cannot be set for: {}", missing.join(", "));
-        let remedy = "enable these controllers in the kernel's command line (`cgroup_enable=…`) or in systemd";
+        let remedy = "enable these controllers on the kernel command line (`cgroup_enable=…`) or in systemd";
         Finding::of("control groups", Verdict::Warning, text, remedy)
     });
     findings
 }
 
-/// Pure. Whether the host can be on encrypted networks, and whether the others answer there.
+/// Pure. Checks whether the host can join encrypted networks, and whether its peers respond.
 fn of_tunnels(implementation: Result<Implementation, Unable>, peers: &BTreeMap<Slot, Vec<PeerState>>) -> Vec<Finding> {
     let mut findings = vec![match implementation {
-        Ok(Implementation::Kernel) => Finding::fine("encryption", "by the kernel's WireGuard"),
+        Ok(Implementation::Kernel) => Finding::fine("encryption", "using the kernel's WireGuard"),
         Ok(Implementation::UserSpace) => {
-            Finding::fine("encryption", "in user space, as the kernel has no WireGuard: slower than by the kernel")
+            Finding::fine("encryption", "in user space, since the kernel has no WireGuard; this is slower")
         }
         Err(unable) => Finding::of(
             "encryption",
             Verdict::Warning,
-            format!("this host can be on no encrypted network: {unable}"),
-            "give it a kernel with WireGuard, or with TUN devices and IPv6",
+            format!("this host cannot join encrypted networks: {unable}"),
+            "use a kernel with WireGuard, or with TUN devices and IPv6",
         ),
     }];
-    // Asked, and never answered by any of its keys.
+    // Find peers that were contacted but never responded with any of their keys.
     let answered: BTreeSet<IpAddr> = peers
         .values()
         .flatten()
@@ -296,19 +293,22 @@ fn of_tunnels(implementation: Result<Implementation, Unable>, peers: &BTreeMap<S
         Finding::of(
             "encryption",
             Verdict::Failure,
-            format!("{endpoint} does not answer: nothing of encrypted networks passes between it and this host"),
-            format!("open UDP port {} and its neighbour (`encryption.port`) between the two", endpoint.port()),
+            format!("{endpoint} does not respond: no encrypted network traffic passes between it and this host"),
+            format!(
+                "open UDP port {} and the adjacent port (`encryption.port`) between the two hosts",
+                endpoint.port()
+            ),
         )
     }));
     findings
 }
 
-/// What does not need the engine.
+/// The checks that do not need the engine.
 fn look(state_directory: &Path) -> Vec<Finding> {
     vec![kernel(), disk(state_directory), clock(), files()]
 }
 
-/// What the kernel must have, as modules are called.
+/// The required kernel features, by module name.
 const MODULES: [&str; 6] = ["overlay", "bridge", "veth", "nf_tables", "nf_conntrack", "vxlan"];
 
 fn kernel() -> Finding {
@@ -322,7 +322,7 @@ fn kernel() -> Finding {
     if missing.is_empty() {
         return Finding::fine("kernel", format!("Linux {release} is supported"));
     }
-    // A kernel without lists of its modules says nothing about what is built into it.
+    // Without module lists, the kernel's built-in features are unknown.
     if builtin.is_empty() && there.is_empty() {
         return Finding::fine("kernel", format!("Linux {release}; it does not list its modules"));
     }
@@ -351,8 +351,8 @@ fn disk(directory: &Path) -> Finding {
     match crate::images::used_percent(directory) {
         Ok(percent) => of_disk(percent, directory),
         Err(error) => {
-            let text = format!("{} cannot be looked at: {error}", directory.display());
-            Finding::of("disk", Verdict::Failure, text, "see that it is mounted")
+            let text = format!("cannot inspect {}: {error}", directory.display());
+            Finding::of("disk", Verdict::Failure, text, "check that it is mounted")
         }
     }
 }
@@ -368,13 +368,13 @@ fn of_disk(percent: u8, directory: &Path) -> Finding {
 }
 
 fn clock() -> Finding {
-    // SAFETY: all of it is numbers, for which zero is valid; nothing is set with no mode.
+    // SAFETY: all fields are integers, for which zero is valid. With no mode set, the call changes nothing.
     let mut state: libc::timex = unsafe { std::mem::zeroed() };
-    // SAFETY: the structure lives as long as the call.
+    // SAFETY: the structure outlives the call.
     let answer = unsafe { libc::adjtimex(&raw mut state) };
     if answer == libc::TIME_ERROR {
         let remedy = "run a time service: systemd-timesyncd, chrony";
-        return Finding::of("clock", Verdict::Warning, "the clock is not synchronized with anything", remedy);
+        return Finding::of("clock", Verdict::Warning, "the clock is not synchronized", remedy);
     }
     Finding::fine("clock", "the clock is synchronized")
 }
@@ -387,7 +387,7 @@ fn files() -> Finding {
             Finding::of("open files", Verdict::Warning, text, "start it with a higher limit, as deploy/systemd does")
         }
         Ok((soft, _)) => Finding::fine("open files", format!("stackd may open {soft} files")),
-        Err(error) => Finding::of("open files", Verdict::Warning, full_text(&error), "see the log of stackd"),
+        Err(error) => Finding::of("open files", Verdict::Warning, full_text(&error), "see the stackd log"),
     }
 }
 
@@ -398,7 +398,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn packets_to_oneself_arrive_beside_the_kernel() {
+    fn probes_are_captured_although_the_kernel_owns_the_port() {
         let (node, nonce) = (NodeId::from_bits(7), 0x1234);
         let heard = probe(node, nonce, &[IpAddr::V4(Ipv4Addr::LOCALHOST)]).expect("root");
         let [one] = &heard[..] else { panic!("{heard:?}") };
@@ -406,7 +406,7 @@ mod tests {
     }
 
     #[test]
-    fn other_packets_are_none_of_ours() {
+    fn unrelated_packets_are_ignored() {
         let mut packet = vec![0x45; 20];
         packet.extend([0, 1]);
         packet.extend(DEFAULT_PORT.to_be_bytes());
@@ -420,14 +420,14 @@ mod tests {
         assert_eq!(read(&packet[20..], true, 5), Some(Heard { node, largest: 84, largest_sent: 1500 }));
         assert_eq!(read(&packet, false, 6), None);
         for length in 0..packet.len() {
-            // Cut anywhere it is none, or one that says less.
+            // A truncated packet is either ignored or reports a smaller size.
             let cut = read(&packet[..length], false, 5);
             assert!(length >= 60 || cut.is_none(), "{length}");
         }
     }
 
     #[test]
-    fn who_was_asked_by_a_tunnel_and_never_answered_is_named() {
+    fn tunnel_peer_that_never_responded_is_reported() {
         let peer = |address: &str, number: u8, handshake_seconds, sent| PeerState {
             public_key: PublicKey::from_bytes([number; 32]),
             endpoint: Some(address.parse().expect("an address")),
@@ -437,7 +437,7 @@ mod tests {
         };
         let silent = vec![
             peer("192.0.2.2:4794", 1, None, 148),
-            // Nobody wanted anything of it; its other key answers.
+            // Nothing was sent to the first. The second responds with its other key.
             peer("192.0.2.3:4794", 2, None, 0),
             peer("192.0.2.4:4794", 3, None, 148),
             peer("192.0.2.4:4795", 4, Some(900), 9000),
@@ -445,7 +445,7 @@ mod tests {
         let findings = of_tunnels(Ok(Implementation::UserSpace), &BTreeMap::from([(Slot::First, silent)]));
         assert_eq!(findings.len(), 2, "{findings:?}");
         assert_eq!((findings[0].verdict, findings[1].verdict), (Verdict::Fine, Verdict::Failure));
-        assert!(findings[1].text.starts_with("192.0.2.2:4794 does not answer"), "{findings:?}");
+        assert!(findings[1].text.starts_with("192.0.2.2:4794 does not respond"), "{findings:?}");
         let unable = of_tunnels(Err(Unable::NoIpv6), &BTreeMap::new());
         assert_eq!(unable[0].verdict, Verdict::Warning);
     }
@@ -462,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_is_judged_by_how_full_it_is() {
+    fn disk_status_depends_on_usage() {
         let verdict = |percent| of_disk(percent, Path::new("/var/lib/stack")).verdict;
         assert_eq!((verdict(85), verdict(86), verdict(96)), (Verdict::Fine, Verdict::Warning, Verdict::Failure));
     }

@@ -1,5 +1,5 @@
-//! Checks that other hosts answer on overlay networks, with the same addresses, VXLAN devices and rules as containers. A host
-//! behind NAT can answer on all other ports and still fail here.
+//! Checks that other hosts respond on overlay networks, using the same addresses, VXLAN devices and rules as
+//! containers. A host behind NAT can respond on all other ports and still fail here.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -12,17 +12,17 @@ use stack_model::NodeId;
 
 use crate::networks::HostNetworks;
 
-/// A host that does not answer in this time is not reached.
+/// Timeout after which a host counts as unreachable.
 const PATIENCE: Duration = Duration::from_secs(2);
 
-/// A host on a network that this one is on too.
+/// A host that shares a network with this one.
 #[derive(Debug, PartialEq, Eq)]
 struct NetworkPeer<'a> {
     network: &'a str,
     address: IpAddr,
 }
 
-/// Pure. One place of each of the others that is on a network with this host.
+/// Pure. One overlay address for each other host that shares a network with this one.
 fn places<'a>(networks: &'a HostNetworks, others: &BTreeMap<NodeId, SocketAddr>) -> BTreeMap<NodeId, NetworkPeer<'a>> {
     let mut places = BTreeMap::new();
     for (network, document) in networks.assigned.keys().filter_map(|name| Some((name, networks.whole(name)?.1))) {
@@ -35,7 +35,7 @@ fn places<'a>(networks: &'a HostNetworks, others: &BTreeMap<NodeId, SocketAddr>)
     places
 }
 
-/// Tries every other host once. `others`: where their daemons listen.
+/// Tries every other host once. `others` has their daemons' addresses.
 pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, SocketAddr>) -> Vec<Finding> {
     let places = places(networks, others);
     let tried = join_all(places.iter().filter_map(|(node, place)| {
@@ -56,27 +56,27 @@ pub(crate) async fn examine(networks: &HostNetworks, others: &BTreeMap<NodeId, S
                 "containers",
                 Verdict::Failure,
                 format!(
-                    "the host at {daemon} does not answer at {address} on network `{network}` ({error}): containers of the two \
-                     hosts do not reach each other"
+                    "the host at {daemon} does not respond at {address} on network `{network}` ({error}): \
+                     containers on the two hosts cannot reach each other"
                 ),
-                "let the hosts reach each other's own addresses at the UDP port of the networks, without translation",
+                "allow the hosts to reach each other's own addresses on the overlay UDP port, without NAT",
             ))
         })
         .collect();
     if failures.is_empty() {
         let count = tried.len();
-        let noun = if count == 1 { "host answers" } else { "hosts answer" };
-        return vec![Finding::fine("containers", format!("{count} other {noun} on the networks of containers"))];
+        let noun = if count == 1 { "host responds" } else { "hosts respond" };
+        return vec![Finding::fine("containers", format!("{count} other {noun} on the container networks"))];
     }
     failures
 }
 
-/// A refused connection is an answer, too.
+/// A refused connection also counts as a response.
 async fn reach(target: SocketAddr) -> Result<(), String> {
     match tokio::time::timeout(PATIENCE, tokio::net::TcpStream::connect(target)).await {
         Ok(Ok(_connected)) => Ok(()),
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
-        Err(_elapsed) => Err(format!("no answer within {} s", PATIENCE.as_secs())),
+        Err(_elapsed) => Err(format!("no response within {} s", PATIENCE.as_secs())),
     }
 }

@@ -1,10 +1,10 @@
-//! The keys of this host for encrypted networks: stored, rotated and announced.
+//! This host's keys for encrypted networks: storage, rotation and announcement.
 //!
-//! A rotation has three announcements: the new key beside the old one, the new key first, the new key alone. Each waits until all
-//! peers have applied the previous one. So every host only sends with keys that the receiver knows.
+//! A rotation has three announcements: the new key after the old one, the new key first, and the new key alone. Each
+//! waits until all peers have applied the previous one, so a host only sends with keys that the receiver knows.
 //!
-//! WireGuard accepts a handshake only with a later timestamp of the same key, against replays. After the clock was set back, the
-//! key is therefore replaced at once.
+//! To prevent replays, WireGuard only accepts a handshake with a later timestamp than the last one of the same key. If
+//! the clock is set back, the key is therefore rotated immediately.
 
 use std::io::{self};
 use std::net::{IpAddr, SocketAddr};
@@ -24,21 +24,21 @@ use tokio_util::sync::CancellationToken;
 use crate::networks::{HostNetworks, Networks};
 use crate::overlay::Underlay;
 
-/// How often it is looked whether a key is old enough.
+/// How often to check whether a key is due for rotation.
 const LOOK: Duration = Duration::from_secs(1);
-/// How often it is noted what time it is.
+/// How often the current time is saved.
 const NOTE: Duration = Duration::from_secs(30);
-/// A clock that is set back by less does no harm: between two beginnings of a tunnel there is as much.
+/// Smaller clock rollbacks are harmless, since handshakes are at least this far apart.
 const LEEWAY: Duration = Duration::from_secs(5);
-/// In the state directory; only root may read it. It was changed last when the host had these keys last.
+/// In the state directory, readable only by root. Its mtime is the last time that the host used these keys.
 const FILE: &str = "encryption.json";
 
-/// When keys are replaced.
+/// The key rotation schedule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rotation {
-    /// When a key is so old.
+    /// The age at which a key is rotated.
     pub after: Duration,
-    /// An old key that nobody needs any more is kept so long for what is under way.
+    /// How long an obsolete key is kept for packets in flight.
     pub linger: Duration,
 }
 
@@ -48,34 +48,35 @@ impl Default for Rotation {
     }
 }
 
-/// The keys of this host, as they are kept.
+/// This host's keys, as stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Keys {
-    /// Grows with every change.
+    /// Incremented by every change.
     announcement: u64,
-    /// When the last change was.
+    /// The time of the last change.
     changed: Timestamp,
-    /// When the youngest key was made.
+    /// When the newest key was generated.
     made: Timestamp,
-    /// One or two; the first is sent with.
+    /// One or two keys. The first is used for sending.
     keys: Vec<OwnKey>,
-    /// Of two keys the second is the older one: it is going. Else it is coming.
+    /// With two keys: whether the second is the old key being retired, rather than the new one being introduced.
     retiring: bool,
-    /// The clock was set back since the first key was sent with: it is replaced whatever its age.
+    /// The clock was set back since the first key was used, so it is rotated regardless of its age.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     worn: bool,
 }
 
 impl Keys {
-    /// A first key.
+    /// Generates the first key.
     #[must_use]
     pub fn new(now: Timestamp) -> Self {
         let first = OwnKey { private_key: PrivateKey::generate(), slot: Slot::First };
         Self { announcement: 1, changed: now, made: now, keys: vec![first], retiring: false, worn: false }
     }
 
-    /// What follows, if it is time. `acknowledged`: the last announcement that everybody who needs it has put into force.
+    /// The next rotation step, if one is due. `acknowledged` is the last announcement that all relevant peers have
+    /// applied.
     #[must_use]
     pub fn next(&self, now: Timestamp, acknowledged: u64, rotation: Rotation) -> Option<Self> {
         let since = |then: Timestamp| now.since(then).to_duration();
@@ -101,8 +102,8 @@ impl Keys {
         }
     }
 
-    /// The same after the clock was set back to `now`: others take nothing from the key until the time is what it was, so it is
-    /// to be replaced at once.
+    /// Handles a clock rollback to `now`. Peers reject the key until the clock catches up, so it is marked for
+    /// immediate rotation.
     #[must_use]
     pub fn set_back(self, now: Timestamp) -> Self {
         Self { worn: true, made: self.made.min(now), changed: self.changed.min(now), ..self }
@@ -113,30 +114,30 @@ impl Keys {
         NodeEncryption { announcement: self.announcement, keys: self.keys.iter().map(key).collect(), unable: None }
     }
 
-    /// The host's own keys, the one to send with first.
+    /// The host's keys, with the sending key first.
     #[must_use]
     pub fn own(&self) -> &[OwnKey] {
         &self.keys
     }
 }
 
-/// The keys of this host, and who needs to hear of them. Cheap to clone.
+/// This host's keys and their subscribers. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct KeyRing {
     directory: Arc<Path>,
     rotation: Rotation,
     first_port: u16,
-    /// `None`: the host can be on no encrypted network.
+    /// `None` if the host cannot join encrypted networks.
     keys: watch::Sender<Option<Keys>>,
     acknowledged: watch::Sender<u64>,
     unable: Option<Arc<str>>,
 }
 
 impl KeyRing {
-    /// The keys that are kept in the state directory, or a new one.
+    /// Loads the keys from the state directory, or generates one.
     ///
     /// # Errors
-    /// They cannot be read, or a new one cannot be kept.
+    /// Fails if they cannot be read or a new one cannot be saved.
     pub fn open(directory: &Path, rotation: Rotation, first_port: u16, able: Result<(), Unable>) -> io::Result<Self> {
         let unable: Option<Arc<str>> = able.err().map(|unable| unable.to_string().into());
         let keys = if unable.is_some() { None } else { Some(load(directory)?) };
@@ -150,7 +151,7 @@ impl KeyRing {
         })
     }
 
-    /// What the host says of itself.
+    /// The encryption details that the host announces.
     #[must_use]
     pub fn announced(&self) -> NodeEncryption {
         match &*self.keys.borrow() {
@@ -161,25 +162,25 @@ impl KeyRing {
         }
     }
 
-    /// Hears of changes of what is announced.
+    /// Subscribes to changes of the announced keys.
     #[must_use]
     pub fn changes(&self) -> watch::Receiver<Option<Keys>> {
         self.keys.subscribe()
     }
 
-    /// The leader says which announcement everybody has put into force.
+    /// Records the announcement that, according to the leader, all peers have applied.
     pub fn acknowledge(&self, announcement: u64) {
         self.acknowledged.send_if_modified(|known| std::mem::replace(known, announcement) != announcement);
     }
 
-    /// Tells the networks of the keys, and replaces these, until `stop`.
+    /// Passes the keys to the networks and rotates them, until `stop`.
     pub async fn run(self, networks: Networks, stop: CancellationToken) {
         let mut acknowledged = self.acknowledged.subscribe();
         let (mut latest, mut noted) = (now(), now());
         loop {
             let time = now();
             if is_set_back(latest, time) {
-                tracing::warn!("the clock was set back: the key of this host for encrypted networks is replaced");
+                tracing::warn!("the clock was set back; rotating this host's network encryption key");
                 let worn = self.keys.borrow().clone().map(|keys| keys.set_back(time));
                 if let Some(keys) = &worn {
                     self.keep(keys).await;
@@ -202,7 +203,7 @@ impl KeyRing {
                 tracing::info!(
                     announcement = next.announcement,
                     keys = next.keys.len(),
-                    "the keys of this host for encrypted networks change"
+                    "this host's network encryption keys changed"
                 );
                 self.keys.send_replace(Some(next));
                 continue;
@@ -215,30 +216,30 @@ impl KeyRing {
         }
     }
 
-    /// Whether keys could be written down.
+    /// Saves the keys. Returns whether that succeeded.
     async fn keep(&self, keys: &Keys) -> bool {
         let (directory, kept) = (Arc::clone(&self.directory), keys.clone());
         let saved = tokio::task::spawn_blocking(move || save(&directory, &kept)).await;
         let saved = saved.map_err(io::Error::other).and_then(|saved| saved);
         if let Err(error) = &saved {
-            tracing::warn!(%error, "a new key for encrypted networks cannot be kept; trying again");
+            tracing::warn!(%error, "could not save a new network encryption key; retrying");
         }
         saved.is_ok()
     }
 
-    /// Notes what time it is, for a daemon that starts after the clock was set back.
+    /// Saves the current time, so that the next daemon can detect a clock rollback.
     async fn note(&self) {
         let file = path(&self.directory);
         let noting = tokio::task::spawn_blocking(move || {
             std::fs::File::options().write(true).open(file)?.set_modified(SystemTime::now())
         });
         if let Err(error) = noting.await.map_err(io::Error::other).and_then(|noted| noted) {
-            tracing::debug!(%error, "the time cannot be noted");
+            tracing::debug!(%error, "could not save the current time");
         }
     }
 }
 
-/// Whether the clock was set back: it showed `latest` before it shows `now`.
+/// Whether the clock was set back from `latest` to `now`.
 fn is_set_back(latest: Timestamp, now: Timestamp) -> bool {
     latest.since(now).to_duration() > LEEWAY
 }
@@ -256,14 +257,14 @@ fn load(directory: &Path) -> io::Result<Keys> {
                 if !is_set_back(noted, now) {
                     return Ok(keys);
                 }
-                tracing::warn!("the clock was set back: the key of this host for encrypted networks is replaced");
+                tracing::warn!("the clock was set back; rotating this host's network encryption key");
                 let keys = keys.set_back(now);
                 save(directory, &keys)?;
                 return Ok(keys);
             }
-            // Nobody but this host needs what was in it.
+            // Only this host needs the old contents, so they can be discarded.
             _ => {
-                tracing::error!(path = %path.display(), "the keys for encrypted networks are damaged: they are replaced")
+                tracing::error!(path = %path.display(), "the network encryption keys are damaged; replacing them")
             }
         },
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -274,12 +275,12 @@ fn load(directory: &Path) -> io::Result<Keys> {
     Ok(keys)
 }
 
-/// Whole or not at all, for root alone.
+/// Saves atomically, readable only by root.
 fn save(directory: &Path, keys: &Keys) -> io::Result<()> {
     stack_durable::write(&path(directory), stack_durable::PRIVATE, &serde_json::to_vec(keys)?)
 }
 
-/// Pure. The host's tunnels; `None`: it is on no encrypted network, or has no key.
+/// Pure. The host's desired tunnels. `None` if it has no encrypted network or no key.
 #[must_use]
 pub fn encryption(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Option<Encryption> {
     let encrypted = || networks.assigned.iter().filter(|(_, assigned)| assigned.encrypted);
@@ -299,7 +300,7 @@ pub fn encryption(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> 
     Some(Encryption { keys: networks.keys.clone(), mtu: tunnel_mtu(underlay), peers: peers.collect() })
 }
 
-/// Of tunnels between hosts, in bytes.
+/// The MTU of tunnels between hosts, in bytes.
 #[must_use]
 pub fn tunnel_mtu(underlay: Underlay) -> u16 {
     let overhead = match underlay.address {
@@ -324,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_replaced_step_by_step_and_no_step_is_taken_before_the_last_is_known() {
+    fn each_rotation_step_waits_for_acknowledgement() {
         let first = Keys::new(at(0));
         let [old] = public(&first)[..] else { panic!("one key") };
         assert_eq!(first.next(at(99), 1, ROTATION), None, "too young");
@@ -349,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_replaced_at_once_after_the_clock_was_set_back() {
+    fn key_is_rotated_immediately_after_a_clock_rollback() {
         let first = Keys::new(at(1000));
         assert_eq!(first.next(at(10), 1, ROTATION), None);
         let worn = first.clone().set_back(at(10));
@@ -357,7 +358,7 @@ mod tests {
         assert_eq!(worn.next(at(10), 0, ROTATION), None, "somebody may not know the old one yet");
         let coming = worn.next(at(10), 1, ROTATION).unwrap();
         let going = coming.next(at(11), 2, ROTATION).unwrap();
-        // In the middle of it once more.
+        // Set the clock back again during the rotation.
         let going = going.set_back(at(2));
         let alone = going.next(at(7), 3, ROTATION).unwrap();
         assert_eq!(public(&alone), public(&coming)[1..]);
@@ -373,12 +374,12 @@ mod tests {
         let later = SystemTime::now() + Duration::from_secs(3600);
         std::fs::File::options().write(true).open(path(directory.path())).unwrap().set_modified(later).unwrap();
         assert_eq!(open().next(now(), 1, ROTATION).unwrap().own().len(), 2);
-        // Also if that one ended before it had a new one.
+        // This also holds if that daemon exited before it had a new key.
         assert_eq!(open().next(now(), 1, ROTATION).unwrap().own().len(), 2);
     }
 
     #[test]
-    fn keys_are_kept_for_root_alone_and_damaged_ones_replaced() {
+    fn keys_are_private_to_root_and_damaged_ones_are_replaced() {
         use std::os::unix::fs::PermissionsExt as _;
         let directory = tempfile::tempdir().unwrap();
         let open = || KeyRing::open(directory.path(), ROTATION, 4794, Ok(())).unwrap();
@@ -395,7 +396,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_that_cannot_says_why() {
+    fn host_without_encryption_support_reports_the_reason() {
         let directory = tempfile::tempdir().unwrap();
         let ring = KeyRing::open(directory.path(), ROTATION, 4794, Err(Unable::NoDevice)).unwrap();
         let announced = ring.announced();

@@ -1,4 +1,4 @@
-//! The engine as a [`Host`]. The container of a task has the id of the task, and a label.
+//! The engine as a [`Host`]. A task's container has the task's id and a label.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -39,18 +39,18 @@ use crate::translate::{
     DescribedVolume, TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled, slot_of,
 };
 
-/// A registry's credential in the engine's words.
+/// Converts a registry credential to the engine's type.
 #[must_use]
 pub fn credentials(credential: &RegistryCredential) -> Credentials {
     Credentials { username: credential.username.clone(), password: credential.password.clone() }
 }
 
-/// A query for a log in the engine's words: times there are in nanoseconds.
+/// Converts a log query to the engine's type, which uses nanoseconds.
 #[must_use]
 pub fn log_query(query: &LogQuery) -> stack_engine::logs::LogQuery {
     stack_engine::logs::LogQuery {
         follow: query.follow,
-        // A task is followed, whatever becomes of its container's processes.
+        // Follow the task across restarts of its container.
         restarts: true,
         since: query.since.map(|at| at.saturating_mul(1_000_000)),
         until: query.until.map(|at| at.saturating_mul(1_000_000)),
@@ -58,11 +58,11 @@ pub fn log_query(query: &LogQuery) -> stack_engine::logs::LogQuery {
     }
 }
 
-/// How long a step waits for the networks of its task before it is tried again later.
+/// How long a step waits for its task's networks before it is retried later.
 const NETWORKS_WAIT: Duration = Duration::from_secs(5);
-/// Between hosts, where the interface with the host's address is not found: Ethernet's.
+/// The underlay MTU to assume if the interface with the host's address is not found.
 const DEFAULT_MTU: u32 = 1500;
-/// The longest excerpt of a health check's output, in bytes.
+/// Maximum length of a health check output excerpt, in bytes.
 const LONGEST_COMPLAINT: usize = 300;
 
 /// The engine of this host.
@@ -79,7 +79,7 @@ pub struct EngineHost {
 }
 
 impl EngineHost {
-    /// `node_name`: for placeholders such as `{{.Node.Hostname}}`; `address`: where other hosts reach this one.
+    /// `node_name` fills placeholders such as `{{.Node.Hostname}}`. `address` is where other hosts reach this one.
     #[must_use]
     pub fn new(
         relative: RelativeVolumes,
@@ -94,7 +94,7 @@ impl EngineHost {
         Self { engine, relative, tunnels, node, node_name, networks, files, address, inventory }
     }
 
-    /// Wakes the reconcile loop whenever something happens to a container, until `stop`.
+    /// Wakes the reconcile loop on every container event, until `stop`.
     pub fn wake_on_events(
         &self,
         wake: Arc<Notify>,
@@ -107,7 +107,7 @@ impl EngineHost {
                     () = stop.cancelled() => return,
                     () = volumes.standby_changed() => wake.notify_one(),
                     event = events.recv() => match event {
-                        // What was missed does not matter: the loop looks at everything.
+                        // Missed events do not matter, since the loop inspects everything.
                         Ok(_) | Err(RecvError::Lagged(_)) => wake.notify_one(),
                         Err(RecvError::Closed) => return,
                     },
@@ -143,7 +143,7 @@ impl EngineHost {
         inventory::claim(self.engine.volumes(), assigned).await
     }
 
-    /// The secrets and configs of a task are there before its container needs them.
+    /// Creates a task's secrets and configs before its container needs them.
     fn prepare_files(&self, task: TaskId, assigned: &AssignedTask) -> Result<(), StepFailure> {
         let networks = BTreeMap::new();
         let place =
@@ -152,7 +152,7 @@ impl EngineHost {
     }
 
     async fn start(&self, task: TaskId, container: &str, hooks: &[Hook]) -> Result<(), StepFailure> {
-        // After a restart of the host they are gone.
+        // The files do not survive a reboot.
         if let Some(assigned) = self.files.of(task) {
             self.prepare_files(task, &assigned)?;
         }
@@ -162,20 +162,20 @@ impl EngineHost {
         drop(locks);
         match started {
             Ok(()) => {}
-            // Somebody else started it, or an earlier attempt went through after all.
+            // Another caller started it, or an earlier attempt succeeded after all.
             Err(StartError::State { state: "running", .. }) => {}
             Err(error) => return Err(StepFailure { may_heal: error.is_retryable(), message: full_text(&error) }),
         }
         let Err(reason) = hooks::run(&self.engine, &id, hooks, hooks::LONGEST).await else { return Ok(()) };
-        // It is started again from the beginning.
+        // Stop it, so that the retry starts from the beginning.
         if let Err(error) = self.engine.stop(&id, None).await {
-            tracing::warn!(error = %full_text(&error), "a container whose `post_start` failed could not be stopped");
+            tracing::warn!(error = %full_text(&error), "could not stop a container whose `post_start` failed");
         }
         Err(StepFailure { message: format!("`post_start`: {reason}"), may_heal: true })
     }
 }
 
-/// Makes sure that the images of a task are on this host.
+/// Ensures that a task's images are on this host.
 pub(crate) async fn pull(
     engine: &Engine,
     assigned: &AssignedTask,
@@ -201,7 +201,7 @@ async fn pull_image(
         return Ok(());
     }
     let reference = match &image.digest {
-        // A reference that has a digest keeps it; the tag of any other stays with the pinned digest as its name.
+        // Append the pinned digest unless the reference already has one. The tag stays as its name.
         Some(digest) if !image.reference.contains('@') => format!("{}@{digest}", image.reference),
         _ => image.reference.clone(),
     };
@@ -224,7 +224,7 @@ async fn pull_image(
                 may_heal: true,
             };
         }
-        // Somebody may push the image or give the cluster a credential.
+        // Retryable: a user may push the image or add a credential to the cluster.
         let may_come =
             matches!(error, PullError::NotFound { .. } | PullError::Unauthorized { .. } | PullError::Denied { .. });
         refuse(&error, may_come || error.is_retryable())
@@ -246,26 +246,26 @@ impl EngineHost {
         let id = container_id(container)?;
         let grace = self.engine.inspect(&id).and_then(|container| container.config.stop_grace);
         let grace = grace.unwrap_or(hooks::DEFAULT_GRACE);
-        // It ends all the same.
+        // Stop the container anyway.
         if let Err(reason) = hooks::run(&self.engine, &id, hooks, grace).await {
             tracing::warn!(container, "`pre_stop`: {reason}");
         }
         match self.engine.stop(&id, None).await {
-            // Somebody removed it meanwhile: it does not run.
+            // It was removed meanwhile, so it is not running.
             Ok(()) | Err(StopError::Missing { .. }) => Ok(()),
             Err(error) => Err(StepFailure::retryable(&error)),
         }
     }
 }
 
-/// An external volume is never made here: an empty one would pass for the data that the task is meant to find.
+/// Never creates an external volume: an empty one would be mistaken for the data that the task expects.
 pub(crate) fn require_volumes(volumes: &Volumes, names: &BTreeSet<String>) -> Result<(), StepFailure> {
     for name in names {
         match volumes.inspect(name) {
             Ok(_) => {}
             Err(VolumeError::Missing { .. }) => {
                 return Err(StepFailure {
-                    message: format!("volume `{name}` is external and is not on this host: make it first"),
+                    message: format!("volume `{name}` is external and is not on this host: create it first"),
                     may_heal: true,
                 });
             }
@@ -278,7 +278,7 @@ pub(crate) fn require_volumes(volumes: &Volumes, names: &BTreeSet<String>) -> Re
     Ok(())
 }
 
-/// Makes the volumes that have labels or options, where they are not there. One that is there keeps its labels.
+/// Creates the missing volumes that have labels or options. An existing volume keeps its labels.
 pub(crate) fn make_volumes(
     volumes: &Volumes,
     described: &BTreeMap<String, DescribedVolume>,
@@ -289,7 +289,7 @@ pub(crate) fn make_volumes(
         }
         volumes.create(name, &described.labels, &described.options).map_err(|error| StepFailure {
             message: full_text(&error),
-            // Somebody may remove the one that is there.
+            // Retryable: a user may remove the conflicting volume.
             may_heal: !matches!(error, VolumeError::Name { .. } | VolumeError::Options { .. }),
         })?;
     }
@@ -300,7 +300,7 @@ fn container_id(text: &str) -> Result<ContainerId, StepFailure> {
     text.parse().map_err(|error| StepFailure { message: full_text(&error), may_heal: false })
 }
 
-/// Pure. Where programs say what went wrong, after progress and traces: the last line that says anything.
+/// Pure. The last non-empty line, where programs usually print their error after progress output and traces.
 fn last_line(output: &str) -> Option<String> {
     let line = output.lines().rev().map(str::trim).find(|line| !line.is_empty())?;
     let end = line.floor_char_boundary(LONGEST_COMPLAINT);
@@ -320,7 +320,7 @@ fn observed(container: &Container, volumes: ObservedVolumes) -> ObservedContaine
             started: Timestamp(status.started_at.unwrap_or(status.finished_at)),
             finished: Timestamp(status.finished_at),
         },
-        // Its removal was begun and is to be finished.
+        // Its removal has started and must be completed.
         ContainerState::Removing => {
             let now = now();
             ObservedState::Exited { code: 0, out_of_memory: false, started: now, finished: now }
@@ -359,13 +359,14 @@ impl Host for EngineHost {
         };
         let underlay = Underlay { address, mtu };
         let wanted = overlay::overlays(self.node, networks, underlay);
-        // Tunnels are there before what is sent by them, and end after it. One that fails keeps no other network back.
+        // Create tunnels before the networks that use them, and remove them afterwards. A failing tunnel does not block
+        // other networks.
         let encryption = encryption(self.node, networks, underlay);
         let mut tunnels = Ok(());
         if encryption.is_some() {
             tunnels = self.tunnels.set(encryption.as_ref()).await.map(drop);
         }
-        // Names are there before whoever is on the networks can ask for them.
+        // Publish the names before containers on the networks can query them.
         self.engine.names().directory().replace(Layer::Cluster, names::names(self.node, networks));
         let since = Instant::now();
         match self.engine.overlay().set(wanted).await {
@@ -429,7 +430,7 @@ mod tests {
         let directory = tempfile::tempdir().expect("a directory");
         let volumes = Volumes::open(directory.path()).expect("volumes");
         let failure = require_volumes(&volumes, &names).expect_err("it is not there");
-        assert_eq!(failure.message, "volume `data-3` is external and is not on this host: make it first");
+        assert_eq!(failure.message, "volume `data-3` is external and is not on this host: create it first");
         assert!(failure.may_heal);
         assert!(volumes.list().is_empty(), "it was made");
 

@@ -1,5 +1,5 @@
-//! Secrets and configs of this host. Their content arrives with the assignment and stays in memory. The files of a task are in a
-//! tmpfs below the run directory and are mounted into its container. They survive a restart of the agent, but not of the host.
+//! This host's secrets and configs. Their contents arrive with the assignment and stay in memory. A task's files are in
+//! a tmpfs under the run directory and are mounted into its container. They survive an agent restart but not a reboot.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -13,7 +13,7 @@ use stack_model::{AssignedTask, Assignment, Contents, DesiredState, TaskFile, Ta
 
 use crate::host::StepFailure;
 
-/// Where the file of a task lies; translated into a mount of its container.
+/// The host path of a task's file, which is mounted into its container.
 #[must_use]
 pub fn path(root: &Path, task: TaskId, index: usize) -> PathBuf {
     root.join(task.to_string()).join(index.to_string())
@@ -21,7 +21,7 @@ pub fn path(root: &Path, task: TaskId, index: usize) -> PathBuf {
 
 #[derive(Debug, Default)]
 struct Known {
-    /// What the controllers said that files hold.
+    /// The file contents received from the controllers.
     contents: Contents,
     /// Tasks that should run and have files.
     tasks: BTreeMap<TaskId, Arc<AssignedTask>>,
@@ -35,13 +35,13 @@ pub struct Files {
 }
 
 impl Files {
-    /// Below `run`, the directory that a restart of the host empties. Nothing is made yet.
+    /// Uses a directory under `run`, which a reboot clears. Creates nothing yet.
     #[must_use]
     pub fn new(run: &Path) -> Self {
         Self { root: run.join("files").into(), known: Arc::default() }
     }
 
-    /// Where the files are.
+    /// The directory of the files.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
@@ -51,8 +51,8 @@ impl Files {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes an assignment, with what its files hold. The files of tasks that shall not run any more are removed: a
-    /// container that has not ended yet goes on seeing its own.
+    /// Applies an assignment and its file contents. Removes the files of tasks that should no longer run; a container
+    /// that is still running keeps seeing its own.
     pub fn hear(&self, assignment: &Assignment, contents: Contents) {
         let wanted = assignment
             .tasks
@@ -65,51 +65,50 @@ impl Files {
         for entry in fs::read_dir(&self.root).into_iter().flatten().flatten() {
             let keeps = entry.file_name().to_str().is_some_and(|name| names.contains(name));
             if !keeps && let Err(error) = fs::remove_dir_all(entry.path()) {
-                tracing::warn!(%error, path = %entry.path().display(), "the files of a task that is over are still there");
+                tracing::warn!(%error, path = %entry.path().display(), "could not remove the files of a finished task");
             }
         }
     }
 
-    /// The files of one container that no assignment has.
+    /// The files of a single container that is not part of an assignment.
     pub(crate) fn of_one(run: &Path, contents: Contents) -> Self {
         let files = Self::new(&run.join("one-off"));
         files.known().contents = contents;
         files
     }
 
-    /// Removes the files of a container. One that runs goes on seeing them.
+    /// Removes a container's files. A running container still sees them.
     pub(crate) fn remove(&self, task: TaskId) {
         match fs::remove_dir_all(self.root.join(task.to_string())) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%error, %task, "the files of a container that is gone are still there");
+                tracing::warn!(%error, %task, "could not remove the files of a removed container");
             }
             _ => {}
         }
     }
 
-    /// The task as it is assigned, if it has files.
+    /// The assigned task, if it has files.
     #[must_use]
     pub fn of(&self, task: TaskId) -> Option<Arc<AssignedTask>> {
         self.known().tasks.get(&task).cloned()
     }
 
-    /// Makes the files of a task, where they are not there already. `fill` fills in the service templates of those that
-    /// want it.
+    /// Creates a task's missing files. `fill` expands the service templates in those that use them.
     ///
     /// # Errors
-    /// No controller has said yet what a file holds, or the file system refuses; both may heal.
+    /// Fails if a file's content has not been received yet, or on an I/O error. Both are retryable.
     pub fn prepare(&self, task: TaskId, files: &[TaskFile], fill: &dyn Fn(&str) -> String) -> Result<(), StepFailure> {
         for (index, file) in files.iter().enumerate() {
             let path = path(&self.root, task, index);
-            // It was moved there whole.
+            // An existing file is complete, since it was renamed into place.
             if path.exists() {
                 continue;
             }
             let content = self.known().contents.get(&file.content).cloned();
             let content = content.ok_or_else(|| StepFailure {
                 message: format!(
-                    "waiting for {} `{}`: what it holds is in no disk of this host, and no controller has said it since \
-                     the host started",
+                    "waiting for {} `{}`: its content is not stored on this host, and no controller has sent it \
+                     since the host started",
                     file.kind, file.name
                 ),
                 may_heal: true,
@@ -119,7 +118,7 @@ impl Files {
                 Ok(_) | Err(_) => content.0,
             };
             self.write(&path, &filled, file).map_err(|error| StepFailure {
-                message: format!("{} `{}` cannot be made: {error}", file.kind, file.name),
+                message: format!("{} `{}` cannot be created: {error}", file.kind, file.name),
                 may_heal: true,
             })?;
         }
@@ -183,13 +182,13 @@ mod tests {
         Contents::from([(ContentId::of_bytes([1; 32]), Content(b"slot {{.Task.Slot}}".to_vec()))])
     }
 
-    /// A directory that is in memory, so that the test mounts nothing.
+    /// A directory that is already in memory, so that the test mounts nothing.
     fn run() -> tempfile::TempDir {
         tempfile::tempdir_in("/dev/shm").expect("a directory in memory")
     }
 
     #[test]
-    fn a_task_waits_until_its_secret_is_told_and_keeps_it_without_controllers() {
+    fn task_waits_for_its_secret_and_keeps_it_without_controllers() {
         let run = run();
         let files = Files::new(run.path());
         let task = TaskId::from_bits(7);
@@ -207,7 +206,7 @@ mod tests {
         assert_eq!(fs::metadata(&first).expect("a file").mode() & 0o7777, 0o440);
         assert_eq!(fs::metadata(files.root()).expect("a directory").mode() & 0o777, 0o700);
 
-        // The agent starts anew, and hears nobody.
+        // The agent restarts and reaches no controller.
         let files = Files::new(run.path());
         files.hear(&assignment(&[(7, "running")]), Contents::new());
         files.prepare(task, &wanted, &as_it_is).expect("they are there");
@@ -215,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn the_files_of_a_task_that_is_over_are_removed() {
+    fn files_of_a_finished_task_are_removed() {
         let run = run();
         let files = Files::new(run.path());
         files.hear(&assignment(&[(7, "running"), (8, "running")]), contents());
@@ -228,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_secret_holds_is_in_no_message() {
+    fn secret_content_appears_in_no_message() {
         let files = Files::new(run().path());
         files.hear(&assignment(&[(7, "running")]), contents());
         assert!(!format!("{files:?}").contains("slot {{"));

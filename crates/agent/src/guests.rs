@@ -1,7 +1,7 @@
-//! Guests: containers of this host that belong to no stack and are on overlay networks.
+//! Standalone containers (guests) of this host that are on overlay networks.
 //!
-//! The host declares all of them at once, when they change and periodically. The answer has the addresses of each, or the reason
-//! for a refusal. Nothing is stored: after a start the engine knows the running containers.
+//! The host declares all of them at once, on every change and periodically. The response has each one's addresses or
+//! the reason for its rejection. Nothing is stored: after a restart, the engine knows the running containers.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,40 +17,39 @@ use tokio::sync::watch;
 
 use crate::networks::Networks;
 
-/// The timeout of a container's start: for the leader's answer, and then for the host to be on the network.
+/// The timeout of a container's start, covering the leader's response and then the host joining the network.
 const LONGEST: Duration = Duration::from_secs(15);
 
-/// All guests of this host, as they shall be.
+/// The desired standalone containers of this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Wanted {
-    /// Grows with every change.
+    /// Incremented by every change.
     pub sequence: u64,
     /// By network and container.
     pub guests: GuestWishes,
-    /// The engine has said which containers it has; before that nothing is said to the leader.
+    /// The engine has reported its containers. Nothing is sent to the leader before then.
     pub is_known: bool,
 }
 
-/// What the leader said last.
+/// The leader's last response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Answered {
     sequence: u64,
     guests: BTreeMap<String, BTreeMap<String, GuestAnswer>>,
 }
 
-/// Shared by the engine, which asks, and by the session, which has it from the leader.
+/// Shared by the engine, which requests addresses, and the session, which gets them from the leader.
 #[derive(Debug, Clone)]
 pub struct Guests {
     wanted: watch::Sender<Wanted>,
     answered: watch::Sender<Answered>,
-    /// Why the leader does not answer, where it does not.
+    /// The error of the last request to the leader, if it failed.
     trouble: Arc<Mutex<Option<String>>>,
     networks: Networks,
     patience: Duration,
 }
 
 impl Guests {
-    /// Nobody yet.
     #[must_use]
     pub fn new(networks: Networks) -> Self {
         Self {
@@ -62,7 +61,7 @@ impl Guests {
         }
     }
 
-    /// Those that run already, as the engine has them: each with its names and the networks that it is on.
+    /// Registers the containers that are already running, each with its names and networks.
     pub fn begin_with(&self, containers: impl IntoIterator<Item = (String, Vec<String>, Vec<NetworkEndpoint>)>) {
         self.wanted.send_modify(|wanted| {
             for (container, names, endpoints) in containers {
@@ -77,13 +76,13 @@ impl Guests {
         self.wanted.subscribe()
     }
 
-    /// The leader has answered to what was wanted then.
+    /// Records the leader's response to the request with this sequence number.
     pub(crate) fn hear(&self, sequence: u64, guests: BTreeMap<String, BTreeMap<String, GuestAnswer>>) {
         *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = None;
         self.answered.send_replace(Answered { sequence, guests });
     }
 
-    /// The leader could not be asked.
+    /// Records a failed request to the leader.
     pub(crate) fn fail(&self, reason: String) {
         *self.trouble.lock().unwrap_or_else(PoisonError::into_inner) = Some(reason);
     }
@@ -126,15 +125,17 @@ impl Guests {
             tokio::time::timeout(self.patience, answered.wait_for(|answered| answered.sequence >= sequence)).await;
         let Ok(Ok(answered)) = heard.map(|heard| heard.map(|answered| answered.clone())) else {
             let trouble = self.trouble.lock().unwrap_or_else(PoisonError::into_inner).clone();
-            let why = trouble.unwrap_or_else(|| "no controller has answered yet".to_owned());
-            return Err(GrantError::new(format!("no address could be had of the cluster: {why}")));
+            let why = trouble.unwrap_or_else(|| "no controller has responded yet".to_owned());
+            return Err(GrantError::new(format!("could not get an address from the cluster: {why}")));
         };
         let mut addresses = Vec::new();
         for endpoint in endpoints {
             match answered.guests.get(&endpoint.name).and_then(|containers| containers.get(container)) {
                 Some(GuestAnswer::Addresses(found)) => addresses.push(found.clone()),
                 Some(GuestAnswer::Refused(reason)) => return Err(GrantError::new(reason.clone())),
-                None => return Err(GrantError::new(format!("network {} was left meanwhile", endpoint.name))),
+                None => {
+                    return Err(GrantError::new(format!("the container has meanwhile left network {}", endpoint.name)));
+                }
             }
         }
         let there = self.networks.wait_for(endpoints.iter().map(|endpoint| &endpoint.name), self.patience).await;
@@ -157,7 +158,7 @@ impl Guests {
     }
 }
 
-/// A container as the cluster shall know it, on each of these networks.
+/// Adds a container's declaration for each of these networks.
 fn insert(guests: &mut GuestWishes, container: &str, names: &[String], endpoints: &[NetworkEndpoint]) {
     for endpoint in endpoints {
         let mut all: Vec<String> = Vec::new();
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_refusal_and_silence_leave_nothing_wanted() {
+    async fn rejection_and_timeout_leave_no_pending_request() {
         let mut guests = Guests::new(Networks::new(HostNetworks::default()));
         guests.patience = Duration::from_millis(200);
         let mut wanted = guests.watch();

@@ -1,4 +1,4 @@
-//! Commands in the container of a task after its start and before its end (`post_start`, `pre_stop`).
+//! Commands that run in a task's container after its start and before its stop (`post_start`, `pre_stop`).
 
 use std::time::Duration;
 
@@ -7,15 +7,15 @@ use stack_engine::Engine;
 use stack_engine::container::{ContainerId, ExecConfig};
 use stack_model::lifecycle::Hook;
 
-/// All `post_start` commands of a container together may take so long.
+/// The total timeout for a container's `post_start` commands.
 pub const LONGEST: Duration = Duration::from_secs(300);
-/// How long a container may take to end where nothing else is said.
+/// The default grace period for stopping a container.
 pub const DEFAULT_GRACE: Duration = Duration::from_secs(10);
 
-/// Runs one after the other, until one fails.
+/// Runs the hooks in order until one fails.
 ///
 /// # Errors
-/// Why, for people: which one, and how it ended.
+/// Returns a message with the failed command and how it ended.
 pub async fn run(engine: &Engine, container: &ContainerId, hooks: &[Hook], longest: Duration) -> Result<(), String> {
     if hooks.is_empty() {
         return Ok(());
@@ -28,7 +28,7 @@ pub async fn run(engine: &Engine, container: &ContainerId, hooks: &[Hook], longe
         }
         Ok(())
     };
-    let late = |_| Err(format!("its commands have not ended after {} s", longest.as_secs()));
+    let late = |_| Err(format!("its commands did not finish within {} s", longest.as_secs()));
     tokio::time::timeout(longest, all).await.unwrap_or_else(late)
 }
 

@@ -11,75 +11,71 @@ use stack_model::{Health, TaskId, Timestamp};
 use crate::networks::HostNetworks;
 use crate::plan::Step;
 
-/// What a host has that belongs to the cluster.
+/// The cluster-owned state of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Observed {
-    /// The containers, by the task that each was made for.
+    /// The containers, by task.
     pub containers: BTreeMap<TaskId, ObservedContainer>,
     /// The named volumes, read after the containers.
     pub inventory: Inventory,
 }
 
-/// One container of a task.
+/// A task's container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObservedContainer {
-    /// The engine's id.
+    /// The engine's container id.
     pub id: String,
-    /// How it is.
     pub state: ObservedState,
-    /// Host ports that it holds while it runs: number and protocol's name.
+    /// The host ports that it holds while running, as (number, protocol name).
     pub ports: Vec<(u16, &'static str)>,
-    /// What its newest health check said, where that one made it unhealthy.
+    /// The output of the latest health check, if that made it unhealthy.
     pub complaint: Option<String>,
-    /// Its data outside of the volumes that the stack file names.
+    /// Its data outside the volumes named in the stack file.
     pub volumes: ObservedVolumes,
 }
 
-/// The data of a container outside of the volumes that the stack file names.
+/// A container's data outside the volumes named in the stack file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ObservedVolumes {
     /// The volumes of relative mounts that a container has written to.
     pub written: BTreeSet<String>,
     /// The paths with an anonymous volume.
     pub anonymous: BTreeSet<String>,
-    /// The slot whose next container takes them over, as `STACK/SERVICE.SLOT`. `None`: there are none.
+    /// The slot whose next container inherits them, as `STACK/SERVICE.SLOT`. `None` if there are none.
     pub heir: Option<String>,
 }
 
-/// How a container is.
+/// The state of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ObservedState {
-    /// Made, never started.
+    /// Created but never started.
     Created,
-    /// Its first process runs.
     Running {
-        /// Of its first process.
+        /// The pid of its first process.
         pid: u32,
         /// When it was started.
         since: Timestamp,
-        /// `None`: no health check.
+        /// `None` if it has no health check.
         health: Option<Health>,
     },
-    /// Its first process has ended.
     Exited {
-        /// 128 + signal where a signal ended it.
+        /// 128 plus the signal number if a signal killed it.
         code: i32,
-        /// The kernel killed it for want of memory.
+        /// It was OOM-killed.
         out_of_memory: bool,
         /// When it was started.
         started: Timestamp,
-        /// When it ended.
         finished: Timestamp,
     },
 }
 
-/// Why a step could not be done.
+/// A failed step.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[error("{message}")]
 pub struct StepFailure {
-    /// For people: what is wrong, where, and what to do.
+    /// A user-facing description of the problem and its remedy.
     pub message: String,
-    /// The same step may work later: the registry is down, the disk full, a port taken.
+    /// Whether a retry may succeed, e.g. if the registry is down, the disk is full or a port is taken.
     pub may_heal: bool,
 }
 
@@ -89,17 +85,17 @@ impl StepFailure {
     }
 }
 
-/// A host, to the agent.
+/// The agent's view of a host.
 pub trait Host: Send + Sync + 'static {
-    /// Everything on the host that belongs to a task, from the host itself and not from memory.
+    /// Everything on the host that belongs to a task, read from the host rather than a cache.
     fn observe(&self) -> impl Future<Output = Observed> + Send;
 
-    /// Protects the volumes of services from the removal of unused ones.
+    /// Protects the volumes of services from pruning.
     fn keep_volumes(&self, names: &BTreeSet<String>);
 
-    /// Carries out one step. Doing a step twice does no harm.
+    /// Executes one step. Idempotent.
     fn execute(&self, step: &Step) -> impl Future<Output = Result<(), StepFailure>> + Send;
 
-    /// Makes the host's networks be as they are told: all of them, as a whole. What is so already is not touched.
+    /// Reconciles all of the host's networks with the given state. Idempotent.
     fn apply_networks(&self, networks: &HostNetworks) -> impl Future<Output = Result<(), StepFailure>> + Send;
 }

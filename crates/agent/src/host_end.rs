@@ -1,4 +1,4 @@
-//! Shutdown of the host: containers of tasks are stopped in order.
+//! Host shutdown: stops the containers of tasks gracefully.
 
 use std::time::Duration;
 
@@ -10,9 +10,9 @@ use crate::hooks;
 use crate::ledger::SharedLedger;
 use crate::translate::TASK_LABEL;
 
-/// Ends every container as a stop of its task would, with its `pre_stop` commands first; neither these nor its own end may
-/// take longer than `longest`. That they ended with the host is on the disk before they do, so that the next agent does not
-/// take an orderly end for work that is done. The agent's loop must have ended. `ledger` is a member's.
+/// Stops every container like a task stop, running its `pre_stop` commands first. Neither those nor the stop may exceed
+/// `longest`. The shutdown is recorded on disk first, so that the next agent does not mistake a clean exit for
+/// completed work. The agent's loop must have stopped. `ledger` is set if the host is in a cluster.
 pub async fn end_with_host(engine: &Engine, ledger: Option<SharedLedger>, longest: Duration) {
     if let Some(ledger) = ledger {
         let running: Vec<(TaskId, ContainerId)> = engine
@@ -36,7 +36,7 @@ pub async fn end_with_host(engine: &Engine, ledger: Option<SharedLedger>, longes
                 let hooks = assigned.map(|assigned| assigned.spec.container.pre_stop.as_slice()).unwrap_or_default();
                 let grace = engine.inspect(container).and_then(|container| container.config.stop_grace);
                 let grace = grace.unwrap_or(hooks::DEFAULT_GRACE).min(longest);
-                // It ends all the same.
+                // Stop the container anyway.
                 if let Err(reason) = hooks::run(engine, container, hooks, grace).await {
                     tracing::warn!(%container, "`pre_stop`: {reason}");
                 }

@@ -1,4 +1,4 @@
-//! The interface of a host for controllers: images and logs of tasks. The listener's guard has already checked the caller.
+//! A host's API for controllers: images and task logs. The listener's guard has already authenticated the caller.
 
 use axum::Extension;
 use axum::Json;
@@ -44,7 +44,7 @@ use crate::standby::{receiver, sender};
 use crate::usage::Usage;
 use crate::volume_backups;
 
-/// An answer that is not a success.
+/// An error response.
 #[derive(Debug)]
 pub struct Refusal(ErrorBody);
 
@@ -69,7 +69,7 @@ impl IntoResponse for Refusal {
     }
 }
 
-/// The routes of one host, each with the table's entry, for the caller to guard and mount.
+/// A host's routes, each with its route table entry. The caller guards and mounts them.
 pub fn host_routes(
     engine: Engine,
     networks: Networks,
@@ -262,7 +262,7 @@ async fn remove(
     Ok(Json(vec![view(&image)]))
 }
 
-/// A blob that is still received is sent as it comes.
+/// Streams a blob, even one that is still being received.
 async fn blob(
     State((engine, sharing)): State<(Engine, Sharing)>,
     Extension(asker): Extension<Asker>,
@@ -279,7 +279,7 @@ async fn blob(
     Ok(Response::new(Body::from_stream(stream)))
 }
 
-/// Lines of JSON or records, as the reader takes them and as they are read; a failure in the middle ends the connection, which the reader notices.
+/// Streams JSON lines or records with backpressure. A failure midway aborts the connection, which the client detects.
 async fn logs(
     State(engine): State<Engine>,
     Path(task): Path<String>,
@@ -289,7 +289,7 @@ async fn logs(
     let task: TaskId = task.parse().map_err(|error| Refusal::of(ErrorCode::BadRequest, &error))?;
     let container = task.to_string().parse().map_err(|error| Refusal::of(ErrorCode::BadRequest, &error))?;
     let Some(found) = engine.inspect(&container) else {
-        return Err(Refusal::new(ErrorCode::NotFound, format!("this host has no container of task {task}")));
+        return Err(Refusal::new(ErrorCode::NotFound, format!("this host has no container for task {task}")));
     };
     if !found.config.logging.is_readable() {
         let reason = format!("the log of task {task} cannot be read: its logging option `cache-disabled` is set");

@@ -1,5 +1,5 @@
-//! SSH agents of clients, for builds on this host. A message for an agent goes to the client as a line of the build, and its answer
-//! comes back as a request. The keys stay with the client.
+//! Forwards clients' SSH agents to builds on this host. A message for an agent is sent to the client as a line of build
+//! output, and the response comes back as a request. The keys never leave the client.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -20,12 +20,12 @@ use tokio::sync::{mpsc, oneshot};
 use crate::http::Refusal;
 use crate::http_builds::{Builds, written};
 
-/// The most bytes of a message, as in OpenSSH.
+/// Maximum message size, as in OpenSSH.
 const LONGEST: usize = 256 << 10;
-/// An agent may ask its user for a confirmation.
+/// The response timeout. An agent may ask its user for confirmation.
 const ANSWERED: Duration = Duration::from_secs(5 * 60);
 
-/// The messages that clients have not answered. Cheap to clone.
+/// The messages that await a client's response. Cheap to clone.
 #[derive(Clone, Default)]
 pub struct Waiting(Arc<Mutex<HashMap<String, oneshot::Sender<Vec<u8>>>>>);
 
@@ -36,20 +36,19 @@ impl Waiting {
 
     /// Registers a message, and returns its id.
     fn add(&self, answer: oneshot::Sender<Vec<u8>>) -> String {
-        // The id cannot be guessed, so only the client of this build answers.
+        // The id is unguessable, so only this build's client can respond.
         let id = format!("{:032x}", rand::random::<u128>());
         self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(id.clone(), answer);
         id
     }
 }
 
-/// The agents of the client of one build.
+/// The SSH agents of one build's client.
 pub struct ClientAgents {
-    /// Their names.
     pub names: BTreeSet<String>,
-    /// What the client hears of its build.
+    /// The build's output stream to the client.
     pub lines: mpsc::Sender<io::Result<Bytes>>,
-    /// The messages of all builds.
+    /// The pending messages of all builds.
     pub waiting: Waiting,
     /// The number of connections so far.
     pub connections: AtomicU64,
@@ -70,7 +69,7 @@ impl Agents for ClientAgents {
         };
         tokio::spawn(async move {
             if let Err(error) = connection.serve(far).await {
-                tracing::debug!(%error, "a connection to an SSH agent of a client ended");
+                tracing::debug!(%error, "a connection to a client's SSH agent ended");
             }
         });
         Box::pin(near)
@@ -123,13 +122,13 @@ impl Connection {
     }
 }
 
-/// The client sends what its agent says.
+/// Receives an SSH agent's response from the client.
 pub async fn answer(State(builds): State<Builds>, Json(answer): Json<AgentAnswer>) -> Result<Json<()>, Refusal> {
     let waits = builds.waiting.take(&answer.id);
     let given = waits.is_some_and(|waits| waits.send(answer.message.0).is_ok());
     if given {
         Ok(Json(()))
     } else {
-        Err(Refusal::new(ErrorCode::Conflict, "no build waits for this answer".to_owned()))
+        Err(Refusal::new(ErrorCode::Conflict, "no build is waiting for this response".to_owned()))
     }
 }

@@ -1,4 +1,5 @@
-//! Image builds on this host, for controllers. The client sends the files that this host lacks, and then asks for the build.
+//! Image builds on this host, for controllers. The client uploads the files that this host lacks, then requests the
+//! build.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -34,9 +35,9 @@ use crate::http::{Refusal, reader, view};
 use crate::http_build_agents::{ClientAgents, Waiting};
 use crate::loaded::Loaded;
 
-/// How many lines may wait for the client.
+/// Maximum number of lines buffered for the client.
 const LINES: usize = 64;
-/// The cluster learns the name of an image in this time, or the build fails.
+/// The build fails if the cluster does not register the image's name within this time.
 const DECLARED: Duration = Duration::from_secs(30);
 /// How often unused files are removed.
 const COLLECT: Duration = Duration::from_secs(6 * 60 * 60);
@@ -47,18 +48,17 @@ pub struct Builds {
     builder: Builder,
     received: Received,
     loaded: Loaded,
-    /// Messages for SSH agents of clients.
+    /// Pending messages for clients' SSH agents.
     pub(crate) waiting: Waiting,
 }
 
 impl Builds {
-    /// With the builder of this host.
     #[must_use]
     pub fn new(builder: &Builder, loaded: Loaded) -> Self {
         Self { builder: builder.clone(), received: Received::new(builder), loaded, waiting: Waiting::default() }
     }
 
-    /// Removes files that no build used for a while, until told to stop.
+    /// Removes files that no build has used for a while, until `stop`.
     pub async fn maintain(self, stop: CancellationToken) {
         let mut round = tokio::time::interval(COLLECT);
         loop {
@@ -90,7 +90,7 @@ pub(crate) async fn files(State(builds): State<Builds>, body: Body) -> Result<Js
     Ok(Json(BuildFilesView { changed }))
 }
 
-/// The results in the cache, the largest first.
+/// The cached results, largest first.
 pub(crate) async fn cache(State(builds): State<Builds>) -> Result<Json<Vec<BuildCacheView>>, Refusal> {
     let cached = builds.builder.cached().map_err(|error| Refusal::of(ErrorCode::Internal, &error))?;
     let view = |Cached { name, description, bytes, used_at, in_use }| BuildCacheView {
@@ -105,7 +105,7 @@ pub(crate) async fn cache(State(builds): State<Builds>) -> Result<Json<Vec<Build
     Ok(Json(all))
 }
 
-/// Reduces the cache.
+/// Prunes the cache.
 pub(crate) async fn prune(
     State(builds): State<Builds>,
     Json(request): Json<PruneBuildsRequest>,
@@ -115,7 +115,7 @@ pub(crate) async fn prune(
     Ok(Json(PrunedView { removed: pruned.names, freed_bytes: pruned.bytes }))
 }
 
-/// Pure. The options of the Dockerfile.
+/// Pure. The Dockerfile options of a request.
 fn options(request: &BuildImageRequest, host: Platform) -> Result<Options, String> {
     let variant = host.architecture_variant().map(str::to_owned);
     let mut options = Options::new(Platform { variant, ..host });
@@ -131,7 +131,7 @@ fn options(request: &BuildImageRequest, host: Platform) -> Result<Options, Strin
         None | Some("default" | "bridge") => Network::Default,
         Some("none") => Network::None,
         Some("host") => Network::Host,
-        Some(other) => return Err(format!("builds have no network `{other}`: use `default`, `none` or `host`")),
+        Some(other) => return Err(format!("unknown build network `{other}`: use `default`, `none` or `host`")),
     };
     for text in request.platform.iter().chain(&request.platforms) {
         let platform = parse_platform(text, &options.build_platform).map_err(|error| error.to_string())?;
@@ -145,7 +145,7 @@ fn options(request: &BuildImageRequest, host: Platform) -> Result<Options, Strin
     Ok(options)
 }
 
-/// The build ends when the client goes away.
+/// Runs a build, cancelling it if the client disconnects.
 pub(crate) async fn build(
     State(builds): State<Builds>,
     Json(request): Json<BuildImageRequest>,
@@ -189,7 +189,7 @@ pub(crate) async fn build(
         secrets: request.secrets.into_iter().map(|(id, content)| (id, content.0)).collect(),
         credentials: request.credentials.iter().map(|(name, known)| (name.clone(), credentials(known))).collect(),
     });
-    // An image of one platform among several would take the name of all.
+    // With several platforms, name only the index. Otherwise one platform's image would take the name.
     let index_names = if options.platforms.len() > 1 { names.clone() } else { Vec::new() };
     let asked = stack_build::Request {
         client: Arc::clone(&client),
@@ -206,7 +206,7 @@ pub(crate) async fn build(
         let tell = async {
             while let Some(event) = heard.recv().await {
                 if let Some(line) = line(event) {
-                    // Without a client the build ends below.
+                    // If the client is gone, the build is cancelled below.
                     let _ = lines.send(written(&line)).await;
                 }
             }
@@ -238,7 +238,7 @@ pub(crate) async fn build(
     Ok(answer(Body::from_stream(lines)))
 }
 
-/// What lets a client skip the same build next time.
+/// The information that lets a client skip the same build next time.
 fn known_build(engine: &Engine, built: &Built, identity: &Digest, bases: BTreeSet<String>) -> KnownBuild {
     let (images, nodes) = (engine.images(), &built.graph.nodes);
     if nodes.iter().any(|node| node.step.is_unpinned_download()) {
@@ -257,19 +257,19 @@ fn known_build(engine: &Engine, built: &Built, identity: &Digest, bases: BTreeSe
     KnownBuild::new(identity, &bases.into_iter().filter_map(manifest).collect())
 }
 
-/// Pure. The caches of other hosts. The client's directories are not there for a host of the cluster.
+/// Pure. The remote cache options. A cluster host cannot access the client's directories.
 fn caches(request: &BuildImageRequest) -> Result<CacheOptions, String> {
     let options = |texts: &[String]| texts.iter().map(|text| CacheOption::parse(text)).collect::<Vec<_>>();
     let (from, to) = (options(&request.cache_from), options(&request.cache_to));
     if from.iter().chain(&to).any(|option| option.kind == "local") {
         return Err(
-            "a host of the cluster builds, so a cache cannot be of `type=local`: use `type=registry`".to_owned()
+            "the build runs on a cluster host, so a cache cannot have `type=local`: use `type=registry`".to_owned()
         );
     }
     CacheOptions::read(from, to)
 }
 
-/// Writes caches for other hosts. The image does not depend on them, so a failure is only told.
+/// Exports caches for other hosts. The image does not depend on them, so a failure is only a warning.
 async fn write_caches(
     builder: &Builder,
     built: &Built,
@@ -295,7 +295,8 @@ fn answer(lines: Body) -> Response {
     response
 }
 
-/// Gets the images of named contexts that have a digest, from other hosts or their registry, for all platforms of the build.
+/// Fetches the digest-pinned images of named contexts from other hosts or their registry, for all platforms of the
+/// build.
 async fn get_pinned(engine: &Engine, build: &stack_build::Request) -> Result<(), ErrorBody> {
     let images = engine.images();
     for context in build.options.contexts.values() {
@@ -308,7 +309,7 @@ async fn get_pinned(engine: &Engine, build: &stack_build::Request) -> Result<(),
                 let message = format!("cannot get the image {}: {}", reference.familiar(), full_text(error));
                 ErrorBody::new(ErrorCode::Unprocessable, message)
             };
-            // Without its tag, which may be of another image here.
+            // Omit the tag, which may refer to another image on this host.
             let untagged = format!("{}@{digest}", reference.name()).parse::<Reference>();
             let untagged = untagged.map_err(|error| failed(&error))?;
             let pull = images.pull_for_task(&untagged, credentials.as_ref(), Reach::Everywhere, &|_| ());
@@ -331,7 +332,7 @@ pub(crate) fn written(line: &BuildLine) -> io::Result<Bytes> {
     Ok(text.into())
 }
 
-/// Other hosts can have the image when the cluster knows it.
+/// Registers the image with the cluster, so that other hosts can fetch it.
 async fn declared(loaded: &Loaded, image: &Image, build: &Digest) -> BuildLine {
     match loaded.declare(std::slice::from_ref(image), Some(build), DECLARED).await {
         Ok(()) => BuildLine::Image(view(image)),
@@ -340,11 +341,11 @@ async fn declared(loaded: &Loaded, image: &Image, build: &Digest) -> BuildLine {
 }
 
 fn unknown(reason: &str) -> BuildLine {
-    let message = format!("the image is built, but the cluster does not know it: {reason}");
+    let message = format!("the image was built but could not be registered with the cluster: {reason}");
     BuildLine::Error(ErrorBody::new(ErrorCode::Unavailable, message))
 }
 
-/// The same for the images of several platforms. Each host gets that of its own from the others.
+/// Registers a multi-platform image. Each host fetches its own platform's image from the others.
 async fn declared_index(builds: &Builds, built: &Built, names: &[Reference], build: &Digest) -> BuildLine {
     let images = built.platforms.iter().map(|built| Bundled {
         platform: built.platform.clone(),
@@ -370,7 +371,7 @@ fn failure(error: &BuildError) -> ErrorBody {
     ErrorBody::new(ErrorCode::Unprocessable, full_text(error))
 }
 
-/// Pure. What the client hears of an event.
+/// Pure. Converts a build event to a line for the client.
 fn line(event: Event) -> Option<BuildLine> {
     let count = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
     let (number, total, what) = match event {

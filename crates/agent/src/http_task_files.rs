@@ -16,9 +16,9 @@ use crate::http::{Refusal, reader};
 use crate::http_tasks::container_of;
 use crate::http_volume_data::tar;
 
-/// What comes after the end of an archive is read and thrown away: no more than this, …
+/// Maximum bytes after an archive's end to read and discard.
 const REST: u64 = 1024 * 1024;
-/// … and for no longer.
+/// Maximum time for discarding them.
 const REST_TIME: Duration = Duration::from_secs(10);
 
 /// Pure.
@@ -44,7 +44,7 @@ fn view(stat: PathStat) -> PathView {
     }
 }
 
-/// What is at a path of a task.
+/// The metadata of a path in a task.
 pub(crate) async fn path(
     State(engine): State<Engine>,
     Path(task): Path<String>,
@@ -54,7 +54,7 @@ pub(crate) async fn path(
     engine.stat_path(&container.id, &path).await.map(|stat| Json(view(stat))).map_err(|error| refusal(&error))
 }
 
-/// Files of a task.
+/// Downloads a task's files as an archive.
 pub(crate) async fn files(
     State(engine): State<Engine>,
     Path(task): Path<String>,
@@ -64,7 +64,7 @@ pub(crate) async fn files(
     engine.archive(&container.id, &path).await.map(|(_, archive)| tar(archive)).map_err(|error| refusal(&error))
 }
 
-/// Puts an archive into a directory of a task.
+/// Extracts an archive into a task's directory.
 pub(crate) async fn put(
     State(engine): State<Engine>,
     Path(task): Path<String>,
@@ -75,7 +75,7 @@ pub(crate) async fn put(
     let options = ExtractOptions { as_container_user: query.as_container_user, keeps_kinds: query.keeps_kinds };
     let mut body = reader(body);
     engine.extract(&container.id, &query.path, options, &mut body).await.map_err(|error| refusal(&error))?;
-    // A client whose last bytes nobody takes would see a broken connection.
+    // Drain the body, or the client would see a broken connection.
     let _ = tokio::time::timeout(REST_TIME, tokio::io::copy(&mut body.take(REST), &mut tokio::io::sink())).await;
     Ok(Json(()))
 }

@@ -1,4 +1,4 @@
-//! Operators in the tasks of this host, for controllers: commands and streams.
+//! Exec, attach and port forwarding for this host's tasks, for controllers.
 
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -21,17 +21,17 @@ use crate::task_streams::{self, Process, begin, outgoing, terminal_size};
 pub(crate) fn container_of(engine: &Engine, task: &str) -> Result<Container, Refusal> {
     let task: TaskId = task.parse().map_err(|error| Refusal::of(ErrorCode::BadRequest, &error))?;
     let id: ContainerId = task.to_string().parse().map_err(|error| Refusal::of(ErrorCode::BadRequest, &error))?;
-    let missing = || Refusal::new(ErrorCode::NotFound, format!("this host has no container of task {task}"));
+    let missing = || Refusal::new(ErrorCode::NotFound, format!("this host has no container for task {task}"));
     engine.inspect(&id).ok_or_else(missing)
 }
 
-/// The container of a task that runs.
+/// The container of a running task.
 pub(crate) fn running(engine: &Engine, task: &str) -> Result<Container, Refusal> {
     let container = container_of(engine, task)?;
     let state = match &container.state {
         ContainerState::Running { .. } => return Ok(container),
         ContainerState::Created | ContainerState::Starting => "has not started yet".to_owned(),
-        ContainerState::Exited(status) => format!("does not run: it ended with exit code {}", status.code),
+        ContainerState::Exited(status) => format!("is not running: it ended with exit code {}", status.code),
         ContainerState::Removing => "is being removed".to_owned(),
     };
     Err(Refusal::new(ErrorCode::Conflict, format!("task {} {state}", container.name)))
@@ -61,7 +61,7 @@ pub(crate) async fn exec(
     Path(task): Path<String>,
     body: Body,
 ) -> Result<Response, Refusal> {
-    // A client that disconnects cancels this handler. In the middle of the start, that would leave a process that nothing ends.
+    // A client disconnect cancels this handler. During the start, that would leak a process.
     let start = tracing::Instrument::in_current_span(start_command(engine, task, body));
     tokio::spawn(start).await.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?
 }
@@ -70,7 +70,7 @@ async fn start_command(engine: Engine, task: String, body: Body) -> Result<Respo
     let (wanted, incoming) = begin::<ExecRequest>(body).await?;
     let container = running(&engine, &task)?;
     if wanted.command.is_empty() {
-        return Err(Refusal::new(ErrorCode::BadRequest, "there is no command"));
+        return Err(Refusal::new(ErrorCode::BadRequest, "no command was given"));
     }
     let attached = !wanted.detach;
     let size = wanted.size.filter(|_| wanted.tty).map(terminal_size);
@@ -110,7 +110,7 @@ async fn start_command(engine: Engine, task: String, body: Body) -> Result<Respo
     Ok(frames(answer))
 }
 
-/// The streams of a task's own process.
+/// Attaches to a task's main process.
 pub(crate) async fn attach(
     State(engine): State<Engine>,
     Path(task): Path<String>,
@@ -133,7 +133,7 @@ pub(crate) async fn attach(
     let process = Process::Container(container.id);
     let (sender, answer) = outgoing();
     tokio::spawn(async move {
-        // A client that is gone is noticed below.
+        // A disconnected client is detected below.
         let _ = sender.send(Frame::Begin(view.into())).await;
         if let Some(size) = wanted.size.filter(|_| tty) {
             process.resize(&engine, terminal_size(size)).await;
@@ -143,7 +143,7 @@ pub(crate) async fn attach(
     Ok(frames(answer))
 }
 
-/// A connection to a port of a task.
+/// Forwards a connection to a task's port.
 pub(crate) async fn forward(
     State(engine): State<Engine>,
     Path(task): Path<String>,

@@ -1,4 +1,4 @@
-//! The data of volumes: backups and restores for controllers, and copies between hosts.
+//! Volume data: backups and restores for controllers, and transfers between hosts.
 
 use std::io;
 
@@ -70,7 +70,7 @@ pub(crate) async fn restore(
     restored.map(Json).map_err(|error| refusal(&error))
 }
 
-/// Another host may have the data of a volume, once.
+/// Allows another host to fetch a volume's data once.
 pub(crate) async fn offer(
     State((engine, sharing)): State<(Engine, Sharing)>,
     Path(name): Path<String>,
@@ -81,7 +81,7 @@ pub(crate) async fn offer(
     Ok(Json(volume.labels))
 }
 
-/// Sends the data of a volume to the host that it was offered to. No container can start with the volume meanwhile.
+/// Sends a volume's data to the host that it was offered to. No container can start with the volume meanwhile.
 pub(crate) async fn transfer(
     State((engine, sharing)): State<(Engine, Sharing)>,
     Extension(Asker(asker)): Extension<Asker>,
@@ -89,12 +89,12 @@ pub(crate) async fn transfer(
     Query(TransferQuery { generation }): Query<TransferQuery>,
 ) -> Result<Response, Refusal> {
     if !sharing.take_offer(&name, asker, generation) {
-        return Err(Refusal::new(ErrorCode::Forbidden, format!("volume `{name}` is not offered to host {asker}")));
+        return Err(Refusal::new(ErrorCode::Forbidden, format!("volume `{name}` was not offered to host {asker}")));
     }
     engine.archive_volume(&name, Consistency::Alone, Form::Plain).await.map(tar).map_err(|error| refusal(&error))
 }
 
-/// Gets the data of a volume from another host. Returns when all of it is on the disk and has the right digest.
+/// Fetches a volume's data from another host. Returns once it is on disk and its digest is verified.
 pub(crate) async fn fetch(
     State((engine, sharing)): State<(Engine, Sharing)>,
     Path(name): Path<String>,
@@ -104,7 +104,7 @@ pub(crate) async fn fetch(
     let path = routes::fill(routes::HOST_VOLUME_TRANSFER.path, &[&name]);
     let opened = sharing.open_volume((from, address), format!("{path}?generation={generation}"), None).await;
     let broken = |error: &dyn std::fmt::Display| {
-        Refusal::new(ErrorCode::Upstream, format!("the data of volume `{name}` does not arrive: {error}"))
+        Refusal::new(ErrorCode::Upstream, format!("could not fetch the data of volume `{name}`: {error}"))
     };
     let mut archive = StreamReader::new(opened.map_err(|error: io::Error| broken(&error))?);
     let fetched = engine.restore_volume(&name, labels, (generation, Origin::Move), &mut archive).await;

@@ -15,7 +15,7 @@ use stack_model::Timestamp;
 use crate::http::Refusal;
 use crate::translate::TASK_LABEL;
 
-/// The files of all volumes are counted for so long, together.
+/// The total time budget for measuring the sizes of all volumes.
 const COUNTING: Duration = Duration::from_secs(4);
 
 pub(crate) const fn code_of(error: &VolumeError) -> ErrorCode {
@@ -52,7 +52,7 @@ fn user(container: &Container) -> VolumeUserView {
     }
 }
 
-/// The containers of each volume.
+/// The containers that use each volume.
 fn users(engine: &Engine) -> HashMap<String, Vec<VolumeUserView>> {
     let containers: HashMap<String, VolumeUserView> =
         engine.list().iter().map(|container| (container.id.to_string(), user(container))).collect();
@@ -97,7 +97,7 @@ pub(crate) async fn list(
     blocking(work).await.map(Json)
 }
 
-/// Answers the volume as it was.
+/// Removes a volume and returns its last state.
 pub(crate) async fn remove(
     State(engine): State<Engine>,
     Path(name): Path<String>,

@@ -1,7 +1,7 @@
-//! Removes unused images when the disk fills, longest unused first.
+//! Removes unused images when the disk fills up, least recently used first.
 //!
-//! Only images from registries are removed, because they can be pulled again. Images that are in use, needed by a task or
-//! recently used stay. The time of the last use is not stored, so a restart delays removals.
+//! Only images from registries are removed, because they can be pulled again. Images that are in use, needed by a task
+//! or recently used are kept. Last-use times are not persisted, so a restart delays removals.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -16,17 +16,17 @@ use tokio_util::sync::CancellationToken;
 
 use crate::ledger::SharedLedger;
 
-/// The disk is looked at this often, or as often as images may be removed where that is less.
+/// The maximum interval between disk checks. It is shorter if images become removable sooner.
 const LOOK: Duration = Duration::from_secs(60);
 
-/// When images are removed.
+/// The image garbage collection policy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ImageCollection {
-    /// When more than so much of the disk is used, in per cent. 100: never.
+    /// Start when disk usage exceeds this percentage. 100 disables collection.
     pub above_percent: u8,
-    /// Until at most so much is.
+    /// Stop when disk usage is at most this percentage.
     pub down_to_percent: u8,
-    /// Nothing that was used in this time.
+    /// Keep images that were used within this time.
     pub unused_for: Duration,
 }
 
@@ -36,12 +36,12 @@ impl Default for ImageCollection {
     }
 }
 
-/// When each image was used last.
+/// When each image was last used.
 #[derive(Debug, Default)]
 struct Uses(BTreeMap<Digest, Instant>);
 
 impl Uses {
-    /// `images` are all that there are; those that are in use, or are seen first, count as used now.
+    /// Updates the last-use times. `images` is the complete set; new images and those in use count as used now.
     fn see(&mut self, images: &BTreeSet<Digest>, in_use: &BTreeSet<Digest>, now: Instant) {
         self.0.retain(|digest, _| images.contains(digest));
         for digest in images {
@@ -51,7 +51,7 @@ impl Uses {
         }
     }
 
-    /// Of these the one that may go first.
+    /// The least recently used removable image among these.
     fn next(&self, among: &BTreeSet<Digest>, unused_for: Duration, now: Instant) -> Option<Digest> {
         let idle = self.0.iter().filter(|(digest, used)| {
             among.contains(digest) && now.saturating_duration_since(**used) >= unused_for.max(Duration::from_millis(1))
@@ -60,7 +60,7 @@ impl Uses {
     }
 }
 
-/// How much of a directory's disk is used, as `df` says it, in per cent.
+/// The usage of a directory's disk as a percentage, as `df` computes it.
 pub(crate) fn used_percent(directory: &Path) -> nix::Result<u8> {
     let disk = nix::sys::statvfs::statvfs(directory)?;
     let used = disk.blocks().saturating_sub(disk.blocks_free());
@@ -69,7 +69,7 @@ pub(crate) fn used_percent(directory: &Path) -> nix::Result<u8> {
     Ok(u8::try_from(percent).unwrap_or(u8::MAX))
 }
 
-/// Removes images whenever it is time, until told to stop. `directory` is where the engine keeps them.
+/// Runs image garbage collection until `stop`. `directory` is the engine's image directory.
 pub async fn collect(
     engine: Engine,
     ledger: SharedLedger,
@@ -86,7 +86,7 @@ pub async fn collect(
             _ = interval.tick() => {}
         }
         if let Err(error) = round(&engine, &ledger, &directory, settings, &mut uses).await {
-            tracing::warn!(error = full_text(error.as_ref()), "images that nothing uses were not removed");
+            tracing::warn!(error = full_text(error.as_ref()), "could not remove unused images");
         }
     }
 }
@@ -117,7 +117,7 @@ async fn round(
     let in_use: BTreeSet<Digest> = images
         .iter()
         .filter(|image| {
-            // A task may be pinned to an index, of which this image was chosen.
+            // A task may be pinned to an index that contains this image.
             let mut names = std::iter::once(&image.digest).chain(&image.indexes).map(Digest::as_str);
             names.any(|name| wanted.contains(name) || of_containers.contains(name))
         })
@@ -135,7 +135,7 @@ async fn round(
         && let Some(digest) = uses.next(&candidates, settings.unused_for, Instant::now())
     {
         candidates.remove(&digest);
-        // A container may have been made of it since.
+        // A container may have been created from it meanwhile.
         let user = |digest: &Digest| {
             let containers = engine.list().into_iter();
             containers.filter(|container| container.needs_image(digest.as_str())).map(|one| one.id.to_string()).next()
@@ -148,9 +148,9 @@ async fn round(
         match engine.images().remove(digest.as_str(), &user).await {
             Ok(removed) => {
                 let freed_bytes = removed.freed_bytes;
-                tracing::info!(%digest, ?names, freed_bytes, "removed an image that nothing uses: the disk fills");
+                tracing::info!(%digest, ?names, freed_bytes, "removed an unused image because the disk is filling up");
             }
-            Err(error) => tracing::warn!(%digest, error = full_text(&error), "an image was not removed"),
+            Err(error) => tracing::warn!(%digest, error = full_text(&error), "could not remove an image"),
         }
     }
     Ok(())
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_unused_for_longest_goes_first_and_what_was_used_lately_stays() {
+    fn least_recently_used_image_goes_first_and_recent_ones_stay() {
         let set = |digits: &str| digits.chars().map(digest).collect::<BTreeSet<_>>();
         let begun = Instant::now();
         let at = |seconds| begun + Duration::from_secs(seconds);
@@ -178,14 +178,14 @@ mod tests {
         assert_eq!(uses.next(&set("acd"), unused_for, at(10)), Some(digest('c')));
         assert_eq!(uses.next(&set("ad"), unused_for, at(10)), None);
         assert_eq!(uses.next(&set("ad"), unused_for, at(18)), Some(digest('a')));
-        // One that went and came again is new.
+        // An image that was removed and came back counts as new.
         uses.see(&set("a"), &set(""), at(20));
         uses.see(&set("ab"), &set(""), at(21));
         assert_eq!(uses.next(&set("b"), unused_for, at(30)), None);
     }
 
     #[test]
-    fn a_disk_says_how_full_it_is() {
+    fn disk_usage_is_reported() {
         let place = tempfile::tempdir().expect("a directory");
         let nothing: Option<&str> = None;
         let flags = nix::mount::MsFlags::empty();

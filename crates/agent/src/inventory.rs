@@ -13,7 +13,7 @@ use crate::report::missing_volume;
 /// The engine does not notice when the directory of a volume is deleted, so the cache expires.
 const MAX_AGE: Duration = Duration::from_secs(5);
 
-/// The last inventory. Each pass of the agent needs one, and reading it takes a file for each volume.
+/// The last inventory. Every agent pass needs one, and building it reads a file per volume.
 #[derive(Debug, Default)]
 pub(crate) struct InventoryCache(Mutex<Option<(u64, Instant, Inventory)>>);
 
@@ -50,8 +50,9 @@ impl InventoryCache {
     }
 }
 
-/// The volumes that get the generation of a task's claim. A copy of shipped files without a recorded write keeps generation 0: it is no
-/// data, so it must not pass for the newest copy, and is removed with its last container.
+/// The volumes that get the generation of a task's claim. A copy of shipped files without a recorded write keeps
+/// generation 0: it holds no user data, so it must not count as the newest copy, and is removed with its last
+/// container.
 #[must_use]
 pub fn claimed_volumes(assigned: &AssignedTask) -> Vec<String> {
     let (Some(claim), spec) = (&assigned.claim, &assigned.spec) else { return Vec::new() };
@@ -61,12 +62,12 @@ pub fn claimed_volumes(assigned: &AssignedTask) -> Vec<String> {
     named.filter(|(key, name)| !is_shipped(key) || claim.expected.contains_key(name)).map(|(_, name)| name).collect()
 }
 
-/// Checks the expected volumes of a task on the disk, and raises the generation of the claimed ones that exist.
+/// Verifies a task's expected volumes on disk, and raises the generation of the claimed ones that exist.
 pub(crate) async fn claim(volumes: &Volumes, assigned: &AssignedTask) -> Result<(), StepFailure> {
     let Some(claim) = assigned.claim.clone() else { return Ok(()) };
     let (names, volumes) = (claimed_volumes(assigned), volumes.clone());
     let work = move || {
-        // First: with the task's generation an empty volume would pass for the expected one.
+        // Verify first: once it has the task's generation, an empty volume would look like the expected one.
         for (name, expected) in &claim.expected {
             if !volumes.inspect(name).is_ok_and(|found| identity(&found).satisfies(expected)) {
                 return Err(StepFailure { message: missing_volume(name), may_heal: true });

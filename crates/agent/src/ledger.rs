@@ -1,4 +1,4 @@
-//! The stored assignment and memory, for work without a controller.
+//! The persisted assignment and restart state, which let the agent work without a controller.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use crate::memory::Memory;
 use crate::networks::HostNetworks;
 
-/// Why the ledger cannot be used.
+/// A ledger error.
 #[derive(Debug, thiserror::Error)]
 pub enum LedgerError {
     /// A file cannot be read or written.
@@ -19,34 +19,22 @@ pub enum LedgerError {
     File {
         /// `read`, `write`.
         action: &'static str,
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: std::io::Error,
     },
-    /// A controller sent an assignment that is older than the one here, or different at the same generation.
-    #[error("refused an assignment of generation {offered}: generation {present} is here already")]
-    Stale {
-        /// The offered.
-        offered: u64,
-        /// What is here.
-        present: u64,
-    },
-    /// A controller sent somebody else's assignment.
-    #[error("refused an assignment for node {offered}: this is node {present}")]
-    ForeignNode {
-        /// For whom it was.
-        offered: NodeId,
-        /// Who this is.
-        present: NodeId,
-    },
+    /// A controller sent an assignment that is older than the current one, or differs at the same generation.
+    #[error("rejected an assignment of generation {offered}: this host already has generation {present}")]
+    Stale { offered: u64, present: u64 },
+    /// A controller sent another node's assignment.
+    #[error("rejected an assignment for node {offered}: this is node {present}")]
+    ForeignNode { offered: NodeId, present: NodeId },
 }
 
-/// Whether `offered` takes the place of `present`. False: it is the same.
+/// Whether `offered` replaces `present`. Returns false if they are equal.
 ///
 /// # Errors
-/// It is older, different at the same generation, or somebody else's.
+/// Fails if it is older, differs at the same generation, or is for another node.
 pub fn is_news(present: &Assignment, offered: &Assignment) -> Result<bool, LedgerError> {
     if offered.node != present.node {
         return Err(LedgerError::ForeignNode { offered: offered.node, present: present.node });
@@ -60,16 +48,16 @@ pub fn is_news(present: &Assignment, offered: &Assignment) -> Result<bool, Ledge
     Ok(true)
 }
 
-/// The three documents of one host.
+/// A host's three persisted documents: assignment, memory and networks.
 #[derive(Debug)]
 pub struct Ledger {
     directory: PathBuf,
     assignment: Assignment,
     memory: Memory,
     networks: HostNetworks,
-    /// What is in force and not on disk.
+    /// The documents that are in effect but not yet on disk.
     unsaved: Unsaved,
-    /// It was said that the disk does not take it.
+    /// A save failure has already been logged.
     complained: bool,
 }
 
@@ -81,10 +69,11 @@ struct Unsaved {
 }
 
 impl Ledger {
-    /// Opens what is in `directory`, or begins with nothing. A damaged document is set aside, and the controllers say it anew.
+    /// Loads the ledger from `directory`, or starts empty. A damaged document is moved aside, and the controllers
+    /// resend it.
     ///
     /// # Errors
-    /// A file cannot be read, or is of another node.
+    /// Fails if a file is unreadable or belongs to another node.
     pub fn open(directory: &Path, node: NodeId) -> Result<Self, LedgerError> {
         std::fs::create_dir_all(directory).map_err(|source| LedgerError::File {
             action: "write",
@@ -111,32 +100,31 @@ impl Ledger {
         Ok(Self { directory, assignment, memory, networks, unsaved: Unsaved::default(), complained: false })
     }
 
-    /// What the host shall do.
+    /// The host's current assignment.
     #[must_use]
     pub const fn assignment(&self) -> &Assignment {
         &self.assignment
     }
 
-    /// What the agent remembers.
+    /// The agent's per-task state.
     #[must_use]
     pub const fn memory(&self) -> &Memory {
         &self.memory
     }
 
-    /// Whether everything that is in force is on disk.
+    /// Whether all documents are on disk.
     #[must_use]
     pub const fn is_saved(&self) -> bool {
         !(self.unsaved.assignment || self.unsaved.memory || self.unsaved.networks)
     }
 
-    /// What was last heard of the host's networks.
+    /// The last known state of the host's networks.
     #[must_use]
     pub const fn networks(&self) -> &HostNetworks {
         &self.networks
     }
 
-    /// Replaces what is known of the networks, on disk where it differs; where the disk does not take it, as
-    /// [`accept`](Self::accept).
+    /// Replaces the networks and saves them if they changed. A failed save is handled as in [`accept`](Self::accept).
     pub fn set_networks(&mut self, networks: HostNetworks) {
         if networks != self.networks {
             self.networks = networks;
@@ -145,14 +133,14 @@ impl Ledger {
         self.save();
     }
 
-    /// Takes a newer assignment, on disk before anybody can act on it. A disk that does not take it, being full perhaps,
-    /// is no reason not to do as asked, which may be what makes room: it is in force all the same, and written by the next
-    /// [`save`](Self::save). False: it is the one that is here.
+    /// Accepts a newer assignment, saving it before anything can act on it. If the save fails, e.g. on a full disk, the
+    /// assignment still takes effect, since it may free space; the next [`save`](Self::save) writes it. Returns false
+    /// if it is unchanged.
     ///
     /// # Errors
-    /// It is older, different at the same generation, or somebody else's.
+    /// Fails if it is older, differs at the same generation, or is for another node.
     pub fn accept(&mut self, mut offered: Assignment) -> Result<bool, LedgerError> {
-        // What secrets hold is on no disk.
+        // Secret contents are never written to disk.
         offered.contents.clear();
         if !is_news(&self.assignment, &offered)? {
             return Ok(false);
@@ -163,13 +151,13 @@ impl Ledger {
         Ok(true)
     }
 
-    /// Replaces the memory, on disk where it differs; where the disk does not take it, as [`accept`](Self::accept).
+    /// Replaces the memory and saves it if it changed. A failed save is handled as in [`accept`](Self::accept).
     pub fn set_memory(&mut self, memory: Memory) {
         self.remember(memory);
         self.save();
     }
 
-    /// Replaces the memory, in force at once and on disk with whatever is saved next.
+    /// Replaces the memory immediately, and defers writing it to the next save.
     pub fn remember(&mut self, memory: Memory) {
         if memory != self.memory {
             self.memory = memory;
@@ -177,17 +165,17 @@ impl Ledger {
         }
     }
 
-    /// Writes what is not on disk. Answers whether everything is; the log says when that changes.
+    /// Writes the unsaved documents. Returns whether all are on disk, and logs when that changes.
     pub fn save(&mut self) -> bool {
         let outcome = self.write_unsaved();
         match &outcome {
             Ok(()) if self.complained => {
-                tracing::info!("the assignment and the agent's memory are on disk again");
+                tracing::info!("saved the assignment and the agent's state again");
                 self.complained = false;
             }
             Err(error) if !self.complained => {
                 let cause = std::error::Error::source(error).map(ToString::to_string);
-                tracing::error!(%error, cause, "if this host restarts now, it starts from older knowledge");
+                tracing::error!(%error, cause, "if this host restarts now, it will start from an older state");
                 self.complained = true;
             }
             Ok(()) | Err(_) => {}
@@ -212,43 +200,42 @@ impl Ledger {
     }
 }
 
-/// The ledger, shared by the session that fills it and the loop that works from it. A disk may take its time: neither
-/// waits for it on a thread that others need.
+/// The ledger, shared by the session that fills it and the loop that reads it. Disk writes can be slow, so they never
+/// block an async worker thread.
 #[derive(Debug, Clone)]
 pub struct SharedLedger(Arc<Mutex<Ledger>>);
 
 impl SharedLedger {
-    /// Shares a ledger.
     #[must_use]
     pub fn new(ledger: Ledger) -> Self {
         Self(Arc::new(Mutex::new(ledger)))
     }
 
-    /// To look at it, when whoever changes it is done.
+    /// Locks the ledger for reading, waiting for any change in progress.
     pub async fn lock(&self) -> OwnedMutexGuard<Ledger> {
         Arc::clone(&self.0).lock_owned().await
     }
 
-    /// Changes it on a thread that may wait for the disk.
+    /// Changes the ledger on a blocking thread.
     pub async fn change<R: Send + 'static>(&self, change: impl FnOnce(&mut Ledger) -> R + Send + 'static) -> R {
         let mut ledger = self.lock().await;
         let changed = tokio::task::spawn_blocking(move || change(&mut ledger)).await;
         changed.unwrap_or_else(|error| match error.try_into_panic() {
             Ok(panic) => std::panic::resume_unwind(panic),
-            // Only when the whole runtime ends, which nobody here outlives.
-            Err(_cancelled) => std::panic::resume_unwind(Box::new("the runtime ends")),
+            // This only happens when the runtime shuts down, which also ends this task.
+            Err(_cancelled) => std::panic::resume_unwind(Box::new("the runtime is shutting down")),
         })
     }
 }
 
-/// Reads a document; `None`: there is none, or it is damaged and was set aside.
+/// Reads a document. `None` if it is missing, or damaged and moved aside.
 fn read<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, LedgerError> {
     match std::fs::read(path) {
         Ok(bytes) => match serde_json::from_slice(&bytes) {
             Ok(document) => Ok(Some(document)),
             Err(error) => {
                 let aside = path.with_extension("json.damaged");
-                tracing::error!(path = %path.display(), aside = %aside.display(), %error, "a document of the agent is damaged: going on without it");
+                tracing::error!(path = %path.display(), aside = %aside.display(), %error, "an agent state file is damaged; continuing without it");
                 std::fs::rename(path, &aside).map_err(|source| LedgerError::File {
                     action: "set aside",
                     path: path.to_owned(),
@@ -285,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn what_secrets_hold_is_not_on_disk() {
+    fn secret_contents_are_not_written_to_disk() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let mut ledger = Ledger::open(directory.path(), NodeId::from_bits(1)).expect("opens");
         let id = stack_model::ContentId::of_bytes([7; 32]);
@@ -298,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn an_older_assignment_is_refused_and_a_newer_one_survives() {
+    fn older_assignment_is_rejected_and_a_newer_one_persists() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let node = NodeId::from_bits(1);
         let mut ledger = Ledger::open(directory.path(), node).expect("opens");
@@ -313,7 +300,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn while_the_disk_takes_its_time_everything_else_goes_on() {
+    async fn slow_disk_does_not_block_other_tasks() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let ledger = SharedLedger::new(Ledger::open(directory.path(), NodeId::from_bits(1)).expect("opens"));
         let (slow, disk) = std::sync::mpsc::channel();
@@ -321,14 +308,14 @@ mod tests {
             disk.recv().expect("the disk answers");
             ledger.accept(assignment(7))
         });
-        // One thread runs both: had the first waited on it, the second would never come to speak.
+        // Both futures share one thread. If the first blocked it, the second would never run.
         let (accepted, ()) = tokio::join!(change, async move { slow.send(()).expect("somebody waits") });
         assert!(accepted.expect("newer"));
         assert_eq!(ledger.lock().await.assignment().generation, 7);
     }
 
     #[test]
-    fn what_is_remembered_is_in_force_and_on_disk_with_what_is_saved_next() {
+    fn deferred_memory_takes_effect_and_is_written_with_the_next_save() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let node = NodeId::from_bits(1);
         let mut ledger = Ledger::open(directory.path(), node).expect("opens");
@@ -345,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_the_disk_does_not_take_is_in_force_and_written_later() {
+    fn failed_save_takes_effect_and_is_written_later() {
         let parent = tempfile::tempdir().expect("a temporary directory");
         let directory = parent.path().join("agent");
         let node = NodeId::from_bits(1);

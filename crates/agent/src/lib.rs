@@ -1,8 +1,8 @@
-//! Makes one host match its assignment.
+//! Reconciles one host with its assignment.
 //!
-//! [`watch`] fetches the assignment, [`ledger`] stores it, and [`reconcile`] runs one loop after any change and periodically:
-//! observe the host, [`plan`](plan::plan) (pure), execute, [`report`](report::report) (pure). The host is a trait with the engine
-//! and the simulation as implementations.
+//! [`watch`] fetches the assignment, [`ledger`] stores it, and [`reconcile`] runs one loop after any change and
+//! periodically: observe the host, [`plan`](plan::plan) (pure), execute, [`report`](report::report) (pure). The host is
+//! a trait, implemented by the engine and by the simulation.
 
 pub mod copies;
 mod docker_socket;

@@ -1,4 +1,5 @@
-//! Images of this host that no registry has: loaded, imported or committed ones. The cluster learns their names, and keeps copies.
+//! This host's images that are in no registry: loaded, imported or committed ones. The cluster registers their names
+//! and keeps copies.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, PoisonError};
@@ -17,32 +18,32 @@ use tokio_util::sync::CancellationToken;
 use crate::copies::{content, pin_name};
 use crate::sharing::Sharing;
 
-/// The most bytes of a manifest.
+/// Maximum manifest size.
 const MANIFEST_LIMIT: u64 = 4 << 20;
-/// A host that loads an image waits this long for the cluster to know it.
+/// How long a load waits for the cluster to register the image.
 const DECLARED: Duration = Duration::from_secs(5);
-/// After a failure the host tries again in this time.
+/// Retry delay after a failure.
 const RETRY: Duration = Duration::from_secs(5);
 
-/// Tells the cluster of such images. Cheap to clone.
+/// Registers such images with the cluster. Cheap to clone.
 #[derive(Clone)]
 pub struct Loaded {
     images: ImageStore,
     sharing: Sharing,
-    /// The names that the cluster was told.
+    /// The names already reported to the cluster.
     told: Arc<std::sync::Mutex<BTreeMap<String, Told>>>,
-    /// One telling at a time.
+    /// Serializes the reports.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// The last message about a name.
+/// The last report about a name.
 #[derive(Clone)]
 struct Told {
     manifest: Digest,
     at: SystemTime,
 }
 
-/// Images that were loaded while this process runs, by identifier or familiar name, each with its time.
+/// The load times of images loaded by this process, by id or familiar name.
 type Fresh = BTreeMap<String, SystemTime>;
 
 /// An image and one of its names.
@@ -54,7 +55,7 @@ struct Named {
     is_fresh: bool,
 }
 
-/// The names of images that no registry has, without those that the cluster was told since the image was loaded.
+/// The names of images that are in no registry and have not been reported since they were loaded.
 fn named(images: &ImageStore, told: &BTreeMap<String, Told>, fresh: &Fresh) -> Result<Vec<Named>, String> {
     let all = images.list().map_err(|error| full_text(&error))?;
     let mut found = Vec::new();
@@ -78,32 +79,31 @@ fn named(images: &ImageStore, told: &BTreeMap<String, Told>, fresh: &Fresh) -> R
 }
 
 impl Loaded {
-    /// For the images of an engine.
     #[must_use]
     pub fn new(engine: &Engine, sharing: Sharing) -> Self {
         let images = engine.images().clone();
         Self { images, sharing, told: Arc::default(), turn: Arc::default() }
     }
 
-    /// Images between this host and others.
+    /// The image exchange with other hosts.
     #[must_use]
     pub const fn sharing(&self) -> &Sharing {
         &self.sharing
     }
 
-    /// Tells the cluster of new names. A name that it has keeps its image, unless the one of this host is fresh. `built`: a new
-    /// image, and the identity of its build.
+    /// Reports new names to the cluster. An existing name keeps its image unless this host's was freshly loaded.
+    /// `built` is a new image and its build's identity.
     async fn tell(&self, fresh: Fresh, built: Option<(&Digest, &Digest)>) -> Result<(), String> {
         let _turn = self.turn.lock().await;
         let mut told = self.told.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        // Its name may have been told meanwhile, without the build.
+        // Report it again, since its name may have been reported meanwhile without the build.
         told.retain(|_, told| built.is_none_or(|(image, _)| told.manifest != *image));
         let images = self.images.clone();
         let found = tokio::task::spawn_blocking(move || named(&images, &told, &fresh)).await;
         for Named { name, repository, tag, manifest, is_fresh } in found.map_err(|error| error.to_string())?? {
-            let Some(session) = self.sharing.session() else { return Err("this host is in no cluster".to_owned()) };
+            let Some(session) = self.sharing.session() else { return Err("this host is not in a cluster".to_owned()) };
             let digest = manifest.digest.clone();
-            // Kept from now on, whatever happens to the image of this host.
+            // Pin the content, so that it survives removal of this host's image.
             let blobs = content(&digest, &manifest.summary);
             self.images.pin(&pin_name(&digest), blobs).map_err(|error| full_text(&error))?;
             let at = SystemTime::now();
@@ -115,30 +115,30 @@ impl Loaded {
                     let told = Told { manifest: digest, at };
                     self.told.lock().unwrap_or_else(PoisonError::into_inner).insert(name, told);
                 }
-                Ok(other) => return Err(format!("the leader answered {other:?}")),
+                Ok(other) => return Err(format!("unexpected response from the leader: {other:?}")),
                 Err(error) => return Err(full_text(&error)),
             }
         }
         Ok(())
     }
 
-    /// Tells the cluster of images that were just made. `build`: the identity of the build that made them.
+    /// Registers newly created images with the cluster. `build` identifies the build that produced them.
     ///
     /// # Errors
-    /// If it does not know them in time.
+    /// Fails if they are not registered in time.
     pub async fn declare(&self, images: &[Image], build: Option<&Digest>, within: Duration) -> Result<(), String> {
         let now = SystemTime::now();
         let fresh = images.iter().map(|image| (image.id.to_string(), now)).collect();
         let built = images.first().map(|image| &image.digest).zip(build);
         let told = tokio::time::timeout(within, self.tell(fresh, built)).await;
-        told.unwrap_or_else(|_| Err("no controller answers".to_owned()))
+        told.unwrap_or_else(|_| Err("no controller is responding".to_owned()))
     }
 
-    /// Tells the cluster of the images of several platforms, and gives their index some names. `build`: the identity of the build
-    /// that made them.
+    /// Registers a multi-platform image with the cluster and names its index. `build` identifies the build that
+    /// produced it.
     ///
     /// # Errors
-    /// If it does not know them in time.
+    /// Fails if it is not registered in time.
     pub async fn declare_index(
         &self,
         bundle: &Bundle,
@@ -147,14 +147,14 @@ impl Loaded {
         within: Duration,
     ) -> Result<(), String> {
         let told = tokio::time::timeout(within, self.tell_index(bundle, names, build)).await;
-        told.unwrap_or_else(|_| Err("no controller answers".to_owned()))
+        told.unwrap_or_else(|_| Err("no controller is responding".to_owned()))
     }
 
     async fn tell_index(&self, bundle: &Bundle, names: &[Reference], build: &Digest) -> Result<(), String> {
         let _turn = self.turn.lock().await;
-        let session = self.sharing.session().ok_or("this host is in no cluster")?;
+        let session = self.sharing.session().ok_or("this host is not in a cluster")?;
         for name in names {
-            // No image has the index. A copy is only kept once the leader knows it.
+            // No image references the index, and a copy is only kept once the leader knows it.
             let index = std::iter::once(bundle.digest.clone()).collect();
             self.images.pin(&format!("index/{name}"), index).map_err(|error| full_text(&error))?;
         }
@@ -183,7 +183,7 @@ impl Loaded {
                 };
                 match session.ask_registry(question).await {
                     Ok(RegistryAnswer::Done) => {}
-                    Ok(other) => return Err(format!("the leader answered {other:?}")),
+                    Ok(other) => return Err(format!("unexpected response from the leader: {other:?}")),
                     Err(error) => return Err(full_text(&error)),
                 }
             }
@@ -191,14 +191,14 @@ impl Loaded {
         Ok(())
     }
 
-    /// Tells the cluster of images that were just loaded, and waits for it if it answers soon.
+    /// Registers newly loaded images with the cluster, waiting briefly for its response.
     pub async fn tell_now(&self, images: &[Image]) {
         if let Err(error) = self.declare(images, None, DECLARED).await {
-            tracing::warn!(error, "the cluster does not know the loaded image yet");
+            tracing::warn!(error, "the loaded image is not registered with the cluster yet");
         }
     }
 
-    /// Tells the cluster of all such images until told to stop.
+    /// Keeps registering such images with the cluster until `stop`.
     pub async fn run(self, engine: Engine, stop: CancellationToken) {
         let mut events = engine.events().listen();
         let mut fresh = Fresh::new();
@@ -207,7 +207,7 @@ impl Loaded {
             let failed = match &outcome {
                 Ok(()) => false,
                 Err(error) => {
-                    tracing::debug!(error, "the cluster does not know the images of this host yet");
+                    tracing::debug!(error, "this host's images are not registered with the cluster yet");
                     true
                 }
             };
@@ -237,7 +237,7 @@ impl Loaded {
     }
 }
 
-/// The identifier or familiar name of an image that may be in no registry.
+/// The id or familiar name of an event's image, if it may be in no registry.
 fn loaded_image(happening: &Happening) -> Option<&str> {
     match happening {
         Happening::Image { id, kind: ImageEvent::Loaded | ImageEvent::Imported, .. } => Some(id),

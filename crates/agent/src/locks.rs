@@ -1,4 +1,4 @@
-//! One lock for each name, which exists as long as it is held or waited for.
+//! Per-name locks. Each exists only while it is held or awaited.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};

@@ -1,5 +1,5 @@
-//! The log of a task in blocks of lines. Single lines would be single HTTP/2 frames, and servers close connections with floods of
-//! small frames.
+//! A task's log in blocks of lines. Single lines would become single HTTP/2 frames, and servers close connections that
+//! flood them with small frames.
 
 use std::io;
 use std::time::Duration;
@@ -13,17 +13,17 @@ use crate::log_lines::{Form, LogLines};
 
 /// The minimum size of a block in bytes. A block is smaller only when no more output is available.
 const BLOCK: usize = 64 * 1024;
-/// The longest delay of output for a follower.
+/// The maximum delay of output for a follower.
 const PAUSE: Duration = Duration::from_millis(2);
 struct Blocks {
     /// `None` after a failure.
     records: Option<LogStream>,
     lines: LogLines,
-    /// Told after what came before it.
+    /// Reported after the output that preceded it.
     failure: Option<io::Error>,
 }
 
-/// The lines; a failure in the middle ends them, after everything that came before it.
+/// Streams the lines in blocks. A failure ends the stream after all preceding output.
 pub fn blocks(task: TaskId, records: LogStream, form: Form) -> impl Stream<Item = io::Result<Bytes>> + Send {
     let blocks = Blocks { records: Some(records), lines: LogLines::of(task.to_string(), form), failure: None };
     futures::stream::unfold(blocks, |mut blocks| async move {
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_long_log_comes_whole_in_blocks_of_many_lines() {
+    async fn long_log_is_delivered_completely_in_large_blocks() {
         let (sender, blocks) = source();
         tokio::spawn(async move {
             for time in 0..20_000 {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_follows_gets_what_there_is() {
+    async fn follow_returns_existing_lines() {
         let (sender, blocks) = source();
         let mut blocks = std::pin::pin!(blocks);
         for count in [1, 3] {
@@ -115,7 +115,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failure_comes_after_what_was_before_it_and_ends_the_log() {
+    async fn failure_ends_the_log_after_the_preceding_output() {
         let (sender, blocks) = source();
         sender.send(Ok(vec![record(1, 5)])).await.expect("somebody reads");
         sender.send(Err(LogError::Missing { id: "x".to_owned() })).await.expect("somebody reads");

@@ -1,5 +1,5 @@
-//! Pure. Converts log records of a container to lines of the API. A long line has several records, and a character may be split
-//! between two.
+//! Pure. Converts a container's log records to API lines. A long line spans several records, and a character may be
+//! split between two.
 
 use std::borrow::Cow;
 
@@ -8,7 +8,8 @@ use stack_api::task_log::{RECORD_HEAD, write_record};
 use stack_api::views::OutputStream;
 use stack_engine::logs::{LONGEST_OUTPUT, LogRecord, Source};
 
-/// Writes [`LogLine`](stack_api::views::LogLine)s without making any: there are a million of them in a second.
+/// Serializes like a [`LogLine`](stack_api::views::LogLine) without constructing one, since there can be a million per
+/// second.
 #[derive(Serialize)]
 struct Written<'a> {
     task: &'a str,
@@ -18,17 +19,17 @@ struct Written<'a> {
     partial: bool,
 }
 
-/// How lines are written.
+/// The output format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Form {
-    /// Lines of JSON.
+    /// JSON lines.
     #[default]
     Json,
-    /// As [`stack_api::task_log`] describes.
+    /// The format described in [`stack_api::task_log`].
     Records,
 }
 
-/// What of a character is in a record that is sent already, by stream.
+/// Encodes a task's log, carrying each stream's partial character over to its next record.
 #[derive(Debug, Default)]
 pub struct LogLines {
     task: String,
@@ -37,9 +38,9 @@ pub struct LogLines {
     error: Vec<u8>,
 }
 
-/// How many bytes at the end are the beginning of a character that is not whole.
+/// The number of trailing bytes that form an incomplete UTF-8 character.
 fn unfinished(bytes: &[u8]) -> usize {
-    // No character has more than four bytes; what begins one says how many it has.
+    // A character has at most four bytes, and its first byte gives its length.
     (1..=bytes.len().min(3))
         .find(|back| {
             let needed = match bytes[bytes.len() - back] {
@@ -55,25 +56,19 @@ fn unfinished(bytes: &[u8]) -> usize {
 }
 
 impl LogLines {
-    /// Those of one task.
+    /// Creates an encoder for one task.
     pub fn of(task: String, form: Form) -> Self {
         Self { task, form, ..Self::default() }
     }
 
-    /// Appends the next records.
-    ///
-    /// # Errors
-    /// There is none that is known.
+    /// Appends the next records. Never fails in practice.
     pub fn write_all(&mut self, records: &[LogRecord], to: &mut Vec<u8>) -> serde_json::Result<()> {
-        // In JSON each takes more, by an unknown number of escapes.
+        // This is a lower bound, since JSON adds an unknown number of escapes.
         to.reserve(records.iter().map(|record| record.output.len() + RECORD_HEAD).sum());
         records.iter().try_for_each(|record| self.write(record, to))
     }
 
-    /// Appends the next record.
-    ///
-    /// # Errors
-    /// There is none that is known.
+    /// Appends the next record. Never fails in practice.
     pub fn write(&mut self, record: &LogRecord, to: &mut Vec<u8>) -> serde_json::Result<()> {
         let (stream, rest) = match record.source {
             Source::Stdout => (OutputStream::Stdout, &mut self.output),
@@ -87,7 +82,7 @@ impl LogLines {
         }
         let mut length = bytes.len();
         if record.partial {
-            // A short part is the end of all output: nothing goes on.
+            // A short partial record is the end of the output, so nothing continues it.
             if record.output.len() >= LONGEST_OUTPUT {
                 length -= unfinished(&bytes);
                 *rest = bytes[length..].to_vec();
@@ -98,7 +93,7 @@ impl LogLines {
                 length -= 1;
             }
         }
-        // Most lines are well-formed, which is soon known.
+        // Fast path: most lines are valid UTF-8.
         let line = match std::str::from_utf8(&bytes[..length]) {
             Ok(line) => Cow::Borrowed(line),
             Err(_) => String::from_utf8_lossy(&bytes[..length]),
@@ -155,13 +150,13 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(64))]
         #[test]
-        fn characters_on_a_boundary_are_whole(before in 0usize..8, text in "[aä€😀]{5000,9000}") {
+        fn characters_split_across_records_stay_intact(before in 0usize..8, text in "[aä€😀]{5000,9000}") {
             let output = format!("{}{text}\n", "x".repeat(before));
             prop_assert_eq!(together(output.as_bytes()), output.trim_end_matches('\n'));
         }
 
         #[test]
-        fn no_bytes_are_lost_or_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40), before in 0usize..20) {
+        fn arbitrary_bytes_are_neither_lost_nor_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40), before in 0usize..20) {
             let mut output = vec![b'x'; LONGEST_OUTPUT - before];
             output.extend(bytes.iter().map(|byte| if *byte == b'\n' || *byte == b'\r' { 0xff } else { *byte }));
             output.push(b'\n');

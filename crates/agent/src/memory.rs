@@ -1,6 +1,6 @@
-//! Pure. The agent's memory of each task: restarts, failures, time of the next attempt.
+//! Pure. The agent's per-task state: restarts, failures, and the time of the next attempt.
 //!
-//! It is stored with the assignment, so a restart of the agent does not reset delays and counters.
+//! It is stored with the assignment, so an agent restart does not reset delays and counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,80 +11,80 @@ use stack_model::{Milliseconds, Phase, TaskId, Timestamp};
 use crate::host::StepFailure;
 use crate::plan::Step;
 
-/// A container that ran so long starts over with its back-off.
+/// A run of this length resets a container's backoff.
 pub const STEADY: Milliseconds = Milliseconds::from_seconds(10);
 const FIRST_PAUSE: Milliseconds = Milliseconds(100);
 const LONGEST_PAUSE: Milliseconds = Milliseconds::from_seconds(60);
 const LONGEST_RETRY_PAUSE: Milliseconds = Milliseconds::from_seconds(15);
-/// The number of restarts that are remembered for a policy's window; more than any sensible `max_attempts`.
+/// The number of restart times kept for a policy's window; more than any sensible `max_attempts`.
 const REMEMBERED_RESTARTS: usize = 100;
 
-/// What is remembered, by task.
+/// The agent's state, by task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Memory {
-    /// Only tasks with something to remember.
+    /// Only tasks with non-default state.
     pub tasks: BTreeMap<TaskId, TaskMemory>,
 }
 
-/// What is remembered of one task.
+/// The agent's state for one task.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskMemory {
-    /// How often its container was started again.
+    /// How many times its container was restarted.
     #[serde(default)]
     pub restarts: u32,
-    /// When that was; the last hundred.
+    /// The times of the last hundred restarts.
     #[serde(default)]
     pub restarted_at: Vec<Timestamp>,
-    /// The exit code of the end before the last of these starts.
+    /// The exit code before the last restart.
     #[serde(default)]
     pub last_code: Option<i32>,
-    /// How that end is told.
+    /// The description of that exit.
     #[serde(default)]
     pub last_end: Option<String>,
-    /// Ends in a row of a container that had not been steady.
+    /// Consecutive exits after short runs.
     #[serde(default)]
     pub quick_ends: u32,
-    /// Failures in a row to prepare or start it.
+    /// Consecutive failures to prepare or start it.
     #[serde(default)]
     pub attempts: u32,
-    /// How often in a row its images could not be fetched.
+    /// Consecutive failures to pull its images.
     #[serde(default)]
     pub failed_pulls: u32,
-    /// Not before.
+    /// The earliest time of the next attempt.
     #[serde(default)]
     pub retry_at: Option<Timestamp>,
     /// The last failure.
     #[serde(default)]
     pub failure: Option<StepFailure>,
-    /// That failure was a start's: the container did not come to run, and whether it may run *again* is not the question.
+    /// The last failure was a failed start. The container never ran, so the restart policy does not apply.
     #[serde(default)]
     pub start_failed: bool,
-    /// What is to be run in the container after its start has ended well.
+    /// The `post_start` commands have succeeded.
     #[serde(default)]
     pub post_started: bool,
-    /// What is being done now, for people.
+    /// A description of the step in progress.
     #[serde(default)]
     pub activity: Option<String>,
-    /// The furthest that was reported, so that a report never goes back.
+    /// The furthest phase reported, so that reports never go backwards.
     #[serde(default)]
     pub reached: Option<Phase>,
-    /// When that was.
+    /// When that phase was reached.
     #[serde(default)]
     pub reached_at: Option<Timestamp>,
-    /// The container was stopped because its health check failed: that end counts as a failure whatever its code.
+    /// The container was stopped for failing its health check, so its exit counts as a failure regardless of the code.
     #[serde(default)]
     pub was_unhealthy: bool,
-    /// What that health check said.
+    /// The output of that health check.
     #[serde(default)]
     pub complaint: Option<String>,
-    /// The container was asked to end because its host went down: that end counts as a failure whatever its code.
+    /// The container was stopped for a host shutdown, so its exit counts as a failure regardless of the code.
     #[serde(default)]
     pub ended_with_host: bool,
 }
 
 impl TaskMemory {
-    /// The pause before the next try: none at first, then 100 ms doubling to a minute.
+    /// The restart backoff: none at first, then 100 ms, doubling up to a minute.
     #[must_use]
     pub fn pause(failures: u32) -> Milliseconds {
         match failures {
@@ -96,26 +96,26 @@ impl TaskMemory {
         }
     }
 
-    /// How long a failed step is left alone: a little from the first failure on, at most 15 s.
+    /// The backoff for a failed step: nonzero from the first failure, at most 15 s.
     #[must_use]
     pub fn retry_pause(&self) -> Milliseconds {
         Self::pause(self.attempts.max(1)).min(LONGEST_RETRY_PAUSE)
     }
 
-    /// When a failed step is tried again; `None`: now. A time further away than any pause is of a clock that was set back
-    /// since.
+    /// When a failed step is retried; `None` means now. A time beyond the maximum backoff means that the clock was set
+    /// back.
     #[must_use]
     pub fn waits_until(&self, now: Timestamp) -> Option<Timestamp> {
         self.retry_at.filter(|at| *at > now && at.since(now) <= LONGEST_RETRY_PAUSE)
     }
 
-    /// Whether an end with this code was one that the container should not have come to.
+    /// Whether an exit with this code counts as a failure.
     #[must_use]
     pub const fn has_failed(&self, code: i32) -> bool {
         code != 0 || self.was_unhealthy || self.ended_with_host
     }
 
-    /// Whether the policy starts the container again after this end.
+    /// Whether the policy restarts the container after this exit.
     #[must_use]
     pub fn restarts_after(&self, policy: &RestartPolicy, code: i32, finished: Timestamp) -> bool {
         let wanted = match policy.condition {
@@ -134,15 +134,15 @@ impl TaskMemory {
         u32::try_from(counted).unwrap_or(u32::MAX) >= limit
     }
 
-    /// How long after an end the container is started again.
+    /// The delay between an exit and the restart.
     #[must_use]
     pub fn restart_pause(&self, policy: &RestartPolicy, started: Timestamp, finished: Timestamp) -> Milliseconds {
         let steady = finished.since(started) >= STEADY;
         policy.delay.unwrap_or_else(|| if steady { Milliseconds(0) } else { Self::pause(self.quick_ends) })
     }
 
-    /// When the container is started again after an end; `None`: now. An end in the future was before the clock was set back,
-    /// and its pause is over.
+    /// When the container is restarted after an exit; `None` means now. An exit time in the future means that the clock
+    /// was set back, so the delay counts as over.
     #[must_use]
     pub fn restarts_at(
         &self,
@@ -158,20 +158,20 @@ impl TaskMemory {
 }
 
 impl Memory {
-    /// What is remembered of a task; nothing for one that had no trouble.
+    /// A task's state, or the default if it has none.
     #[must_use]
     pub fn of(&self, task: TaskId) -> TaskMemory {
         self.tasks.get(&task).cloned().unwrap_or_default()
     }
 
-    /// Notes that the host goes down, with whatever runs of these tasks.
+    /// Records that the host is shutting down while these tasks run.
     pub fn end_with_host(&mut self, tasks: impl IntoIterator<Item = TaskId>) {
         for task in tasks {
             self.tasks.entry(task).or_default().ended_with_host = true;
         }
     }
 
-    /// Notes that a step begins.
+    /// Records the start of a step.
     pub fn begin(&mut self, step: &Step) {
         let memory = self.tasks.entry(step.task()).or_default();
         memory.activity = Some(step.activity());
@@ -182,7 +182,7 @@ impl Memory {
         }
     }
 
-    /// Notes how a step ended.
+    /// Records the outcome of a step.
     pub fn end(&mut self, step: &Step, outcome: Result<(), StepFailure>, now: Timestamp) {
         let memory = self.tasks.entry(step.task()).or_default();
         memory.activity = None;
@@ -223,7 +223,7 @@ impl Memory {
         }
     }
 
-    /// Forgets every task that is neither assigned nor on the host.
+    /// Drops every task that is neither assigned nor on the host.
     pub fn retain(&mut self, known: &BTreeSet<TaskId>) {
         self.tasks.retain(|task, _| known.contains(task));
     }
@@ -234,14 +234,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_restart_is_at_once_and_the_pause_doubles_to_a_minute() {
+    fn first_restart_is_immediate_and_the_backoff_doubles_to_a_minute() {
         let pauses: Vec<u64> = (0..13).map(|failures| TaskMemory::pause(failures).0).collect();
         assert_eq!(pauses, [0, 100, 200, 400, 800, 1600, 3200, 6400, 12800, 25600, 51200, 60000, 60000]);
         assert_eq!(TaskMemory::pause(u32::MAX).0, 60000);
     }
 
     #[test]
-    fn an_orderly_end_with_the_host_is_no_work_done() {
+    fn clean_exit_during_host_shutdown_is_not_completion() {
         let task = TaskId::from_bits(1);
         let mut memory = Memory::default();
         memory.end_with_host([task]);

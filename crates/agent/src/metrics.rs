@@ -15,7 +15,7 @@ struct StepLabels {
     outcome: &'static str,
 }
 
-/// What the agent counts.
+/// The agent's metrics.
 #[derive(Debug, Clone, Default)]
 pub struct AgentMetrics(Arc<Metrics>);
 
@@ -32,10 +32,10 @@ impl AgentMetrics {
     /// Registers the metrics, all named `stack_agent_…`.
     pub fn register(&self, registry: &mut Registry) {
         let metrics = &self.0;
-        registry.register("stack_agent_steps", "Steps carried out, by kind and outcome", metrics.steps.clone());
+        registry.register("stack_agent_steps", "Steps executed, by kind and outcome", metrics.steps.clone());
         registry.register("stack_agent_assigned_tasks", "Tasks in the assignment", metrics.assigned.clone());
-        registry.register("stack_agent_containers", "Containers of tasks on the host", metrics.containers.clone());
-        registry.register("stack_agent_reports", "Reports that a controller took", metrics.reports.clone());
+        registry.register("stack_agent_containers", "Task containers on the host", metrics.containers.clone());
+        registry.register("stack_agent_reports", "Reports accepted by a controller", metrics.reports.clone());
         registry.register(
             "stack_agent_failed_calls",
             "Calls to a controller that failed or found no leader",

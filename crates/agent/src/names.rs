@@ -7,10 +7,10 @@ use stack_model::{NetworkEndpoint, NetworkGuest, NetworkService, NodeId, Service
 use crate::networks::HostNetworks;
 use crate::overlay::Serving;
 
-/// The characters of an id that stand for it where it is short, as in a container's host name.
+/// Length of a short id, as in a container's hostname.
 const SHORT: usize = 12;
 
-/// What is known of everybody on the host's networks.
+/// The DNS names of all members of the host's networks.
 #[must_use]
 pub fn names(node: NodeId, networks: &HostNetworks) -> Vec<NetworkNames> {
     let one = |name: &String| {

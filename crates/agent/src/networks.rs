@@ -1,7 +1,7 @@
-//! The overlay networks of this host: the desired and the applied state, and the loop between them.
+//! This host's overlay networks: the desired state, the applied state, and the loop that reconciles them.
 //!
-//! The assignment contains the networks and the host's own addresses, the documents all other members. Both are stored for work
-//! without a controller.
+//! The assignment contains the networks and the host's own addresses; the documents contain all other members. Both are
+//! persisted, for operation without a controller.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,10 +16,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::host::{Host, StepFailure};
 
-/// What somebody else changed on the host is put right after this time, and what failed is tried again.
+/// The interval for repairing external changes and retrying failures.
 const AGAIN: Duration = Duration::from_secs(2);
 
-/// What the host is told of its networks.
+/// The desired state of the host's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostNetworks {
     /// By full name, from the assignment.
@@ -28,30 +28,30 @@ pub struct HostNetworks {
     /// By full name, from the leader.
     #[serde(default)]
     pub documents: BTreeMap<String, NetworkDocument>,
-    /// The tasks of this host that serve, as the host itself sees it: sooner than the documents say it, and also while no
-    /// controller is heard.
+    /// This host's serving tasks, as observed locally. It is fresher than the documents, and works without a
+    /// controller.
     #[serde(skip)]
     pub ready: BTreeSet<TaskId>,
-    /// Whether [`HostNetworks::ready`] was ever looked at in this life.
+    /// Whether [`HostNetworks::ready`] has been observed since this daemon started.
     #[serde(skip)]
     pub observed: bool,
-    /// Of the state that the documents were read from; 0 for those of an earlier life.
+    /// The state revision that the documents were read from; 0 for those loaded from a previous run.
     #[serde(skip)]
     pub revision: u64,
-    /// The host's keys for encrypted networks: the first is sent with. Kept by themselves.
+    /// The host's keys for encrypted networks, with the sending key first. Stored separately.
     #[serde(skip)]
     pub keys: Vec<OwnKey>,
 }
 
 impl HostNetworks {
-    /// Where the host is between hosts, as its documents say it.
+    /// The host's underlay address, according to its documents.
     #[must_use]
     pub fn underlay(&self, node: NodeId) -> Option<IpAddr> {
         self.documents.values().find_map(|document| document.hosts.get(&node)).map(|host| host.underlay)
     }
 
-    /// The network as this host is on it, with everybody there; `None` where one of the two is not known, or they speak of
-    /// different networks of that name.
+    /// A network's assignment and document. `None` if either is missing, or they refer to different networks of the
+    /// same name.
     #[must_use]
     pub fn whole(&self, name: &str) -> Option<(&AssignedNetwork, &NetworkDocument)> {
         let assigned = self.assigned.get(name)?;
@@ -60,20 +60,20 @@ impl HostNetworks {
     }
 }
 
-/// What of it the host does.
+/// The applied state of the host's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct InForce {
-    /// The ids of the networks that are as they should be, with everybody there, by full name.
+    /// The ids of the networks that are fully applied, including all members, by full name.
     pub networks: BTreeMap<String, u64>,
-    /// The generations of the documents that are done, by full name.
+    /// The generations of the applied documents, by full name.
     pub generations: BTreeMap<String, u64>,
-    /// Everything that was said as of this revision is done.
+    /// Everything up to this revision has been applied.
     pub revision: u64,
-    /// Why not everything is.
+    /// The error that prevents applying the rest.
     pub failure: Option<StepFailure>,
 }
 
-/// Shared by the session that hears, the loop that does, and the steps that wait.
+/// Shared by the session that receives the state, the loop that applies it, and the steps that wait for it.
 #[derive(Debug, Clone)]
 pub struct Networks {
     wanted: watch::Sender<HostNetworks>,
@@ -81,19 +81,19 @@ pub struct Networks {
 }
 
 impl Networks {
-    /// Begins with what was known before.
+    /// Starts from the persisted state.
     #[must_use]
     pub fn new(known: HostNetworks) -> Self {
         Self { wanted: watch::Sender::new(known), in_force: watch::Sender::new(InForce::default()) }
     }
 
-    /// What the host is told now.
+    /// The current desired state.
     #[must_use]
     pub fn wanted(&self) -> HostNetworks {
         self.wanted.borrow().clone()
     }
 
-    /// A new assignment came.
+    /// Applies a new assignment's networks.
     pub fn assign(&self, assigned: &BTreeMap<String, AssignedNetwork>) {
         self.wanted.send_if_modified(|wanted| {
             let is_news = wanted.assigned != *assigned;
@@ -104,7 +104,7 @@ impl Networks {
         });
     }
 
-    /// The host saw which of its tasks serve.
+    /// Updates the set of serving tasks.
     pub fn observe(&self, ready: BTreeSet<TaskId>) {
         self.wanted.send_if_modified(|wanted| {
             let is_news = wanted.ready != ready || !wanted.observed;
@@ -114,7 +114,7 @@ impl Networks {
         });
     }
 
-    /// The host has other keys for encrypted networks.
+    /// Updates the host's keys for encrypted networks.
     pub fn set_keys(&self, keys: Vec<OwnKey>) {
         self.wanted.send_if_modified(|wanted| {
             let is_news = wanted.keys != keys;
@@ -123,7 +123,7 @@ impl Networks {
         });
     }
 
-    /// News of who is there came.
+    /// Applies a membership update from the leader.
     pub fn hear(&self, networks: &BTreeMap<String, u64>, documents: Vec<NetworkDocument>, revision: u64) {
         self.wanted.send_modify(|wanted| {
             wanted.documents.retain(|name, _| networks.contains_key(name));
@@ -132,16 +132,16 @@ impl Networks {
         });
     }
 
-    /// What the host does now, and how to hear when that changes.
+    /// Subscribes to the applied state.
     #[must_use]
     pub fn in_force(&self) -> watch::Receiver<InForce> {
         self.in_force.subscribe()
     }
 
-    /// Waits until all these networks are as they should be.
+    /// Waits until all these networks are applied.
     ///
     /// # Errors
-    /// They are not, in that time: which, and why.
+    /// On timeout, reports which networks are not ready and why.
     pub async fn wait_for<'a>(
         &self,
         names: impl Iterator<Item = &'a String> + Clone + Send,
@@ -170,10 +170,10 @@ impl Networks {
         })
     }
 
-    /// Brings the host to what is wanted, again and again, until `stop`.
+    /// Reconciles the host's networks until `stop`.
     pub async fn run<H: Host>(&self, host: Arc<H>, stop: CancellationToken) {
         let mut wanted = self.wanted.subscribe();
-        // An agent that is just starting does not take its own tasks out of balancing because it has not looked at them yet.
+        // Wait for the first observation, so that a starting agent does not remove its own tasks from load balancing.
         tokio::select! {
             () = stop.cancelled() => return,
             seen = wanted.wait_for(|wanted| wanted.observed) => if seen.is_err() { return },
@@ -214,13 +214,13 @@ impl Networks {
                 },
                 Err(failure) => {
                     if state.failure.as_ref() != Some(&failure) {
-                        tracing::warn!("the host's networks are not as they should be: {failure}");
+                        tracing::warn!("could not reconcile the host's networks: {failure}");
                     }
                     InForce { failure: Some(failure), ..state.clone() }
                 }
             };
             if state.failure.is_some() && next.failure.is_none() {
-                tracing::info!("the host's networks are as they should be again");
+                tracing::info!("the host's networks have recovered");
             }
             let is_news = *state != next;
             *state = next;

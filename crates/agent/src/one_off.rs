@@ -1,5 +1,6 @@
-//! Containers for one command, with all that a service has. They are no tasks: no assignment has them, and nothing is sent to
-//! them. Each one ends with its client, and is removed at its end. Those of a former daemon are removed at the start.
+//! One-off containers that run a command with a service's configuration. They are not tasks: they are in no assignment
+//! and receive no traffic. Each stops with its client and is removed on exit. Those of a previous daemon are removed at
+//! startup.
 
 use std::sync::LazyLock;
 
@@ -26,14 +27,14 @@ use crate::networks::Networks;
 use crate::task_streams::{self, Process, begin, outgoing, terminal_size};
 use crate::translate::{TASK_LABEL, TaskHost, container_config, described_volumes, external_volumes, filled};
 
-/// The label of these containers: the daemon that made them.
+/// The label of these containers. Its value identifies the daemon that created them.
 const LABEL: &str = "stack.run";
-/// Drawn by each start of the daemon.
+/// A random id for this daemon run.
 static DAEMON: LazyLock<String> = LazyLock::new(|| format!("{:016x}", rand::random::<u64>()));
-/// Of a container that could not be started, where nothing says more.
+/// The fallback exit code for a container that could not be started.
 const NOT_STARTED: i32 = 125;
 
-/// What makes these containers.
+/// Creates one-off containers.
 #[derive(Clone)]
 pub(crate) struct OneOff {
     engine: Engine,
@@ -43,7 +44,7 @@ pub(crate) struct OneOff {
 }
 
 impl OneOff {
-    /// Removes the containers of a former daemon: their clients are gone.
+    /// Removes the containers of a previous daemon, since their clients are gone.
     pub(crate) fn new(engine: Engine, relative: RelativeVolumes, networks: Networks, node: NodeId) -> Self {
         for container in engine.list() {
             if container.labels.get(LABEL).is_some_and(|daemon| *daemon != *DAEMON) {
@@ -55,7 +56,7 @@ impl OneOff {
     }
 }
 
-/// Pure. The container of a task of the service, with what the operator wants instead.
+/// Pure. A service's task configuration with the operator's overrides applied.
 fn adapted(mut config: ContainerConfig, run: RunRequest, id: TaskId, joins: Option<ContainerId>) -> ContainerConfig {
     config.labels.remove(TASK_LABEL);
     config.labels.insert(LABEL.to_owned(), DAEMON.clone());
@@ -63,7 +64,7 @@ fn adapted(mut config: ContainerConfig, run: RunRequest, id: TaskId, joins: Opti
     let short: String = id.to_string().chars().take(8).collect();
     config.name = Some(format!("{stack}_{}.run.{short}", run.service));
     if let Some(entrypoint) = run.entrypoint {
-        // The service's command is for its own entrypoint.
+        // The service's command only makes sense with its own entrypoint.
         config.entrypoint = Some(vec![entrypoint]);
         config.command = Some(run.command);
     } else if !run.command.is_empty() {
@@ -82,7 +83,7 @@ fn adapted(mut config: ContainerConfig, run: RunRequest, id: TaskId, joins: Opti
     if let Some(other) = joins {
         config.network_mode = NetworkMode::Container(other);
         config.overlays = Vec::new();
-        // These are the other container's.
+        // These settings come from the joined container.
         config.hostname = None;
         config.domainname = None;
         config.extra_hosts = Vec::new();
@@ -98,7 +99,7 @@ fn refusal(failure: StepFailure) -> Refusal {
     Refusal::new(ErrorCode::Unprocessable, failure.message)
 }
 
-/// Makes a container, runs its command with the client's streams, and removes it.
+/// Creates a container, runs its command with the client's streams, and removes it.
 pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Response, Refusal> {
     let (wanted, incoming) = begin::<HostRunRequest>(body).await?;
     let HostRunRequest { run, id: task, node_name, assigned, contents, credentials, joins } = wanted;
@@ -149,7 +150,7 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
     Ok(frames(answer))
 }
 
-/// Removes a container and its files, whatever became of it.
+/// A guard that removes a container and its files, whatever the outcome.
 struct Cleaning {
     engine: Engine,
     id: ContainerId,
@@ -172,7 +173,7 @@ async fn remove(engine: &Engine, id: &ContainerId) {
         return;
     }
     if let Err(error) = engine.remove(id, RemoveOptions { force: true, volumes: true }).await {
-        tracing::warn!(container = %id, error = %full_text(&error), "a container for one command is still there");
+        tracing::warn!(container = %id, error = %full_text(&error), "could not remove a one-off container");
     }
 }
 
@@ -209,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_replaces_that_of_the_service() {
+    fn command_overrides_the_service_command() {
         let made = |run| {
             let config = adapted(service(), run, TaskId::from_bits(1), None);
             (config.entrypoint.unwrap().join(" "), config.command.unwrap().join(" "))
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agent_takes_it_for_no_task() {
+    fn one_off_container_is_not_treated_as_a_task() {
         let neighbour: ContainerId = "neighbour".parse().unwrap();
         let config = adapted(service(), request(&[], None), TaskId::from_bits(1), Some(neighbour.clone()));
         assert!(!config.labels.contains_key(TASK_LABEL) && config.labels.contains_key(LABEL));

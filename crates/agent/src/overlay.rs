@@ -19,22 +19,21 @@ use stack_model::{
 use crate::encryption::tunnel_mtu;
 use crate::networks::HostNetworks;
 
-/// Where this host is between hosts.
+/// This host's underlay address and MTU.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Underlay {
-    /// Its address.
     pub address: IpAddr,
-    /// What a packet from there may have, in bytes.
+    /// In bytes.
     pub mtu: u32,
 }
 
-/// All networks of the host. One whose document has not come yet is there, with nobody else on it.
+/// All of the host's networks. One whose document has not arrived yet is included without other members.
 #[must_use]
 pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Overlays {
     let mut made = Overlays::default();
     for (name, assigned) in &networks.assigned {
         let document = networks.whole(name).map(|(_, document)| document);
-        // What every host on it can receive.
+        // Use the largest MTU that every member host can receive.
         let mtus = document.iter().flat_map(|document| document.hosts.values()).filter_map(|host| host.mtu);
         let underlay = Underlay { mtu: mtus.fold(underlay.mtu, u32::min), ..underlay };
         let fitting = if assigned.encrypted {
@@ -48,7 +47,7 @@ pub fn overlays(node: NodeId, networks: &HostNetworks, underlay: Underlay) -> Ov
             mtu: assigned.mtu.unwrap_or(fitting),
             internal: assigned.internal,
             encrypted: assigned.encrypted,
-            // Within tunnels the source of a packet is that of the key that it is sent with.
+            // Inside tunnels, the source address is that of the sending key.
             underlay: if assigned.encrypted { Ipv6Addr::UNSPECIFIED.into() } else { underlay.address },
             addresses: assigned.addresses.clone(),
             neighbours: Vec::new(),
@@ -72,7 +71,7 @@ fn neighbours(node: NodeId, document: &NetworkDocument, encrypted: bool) -> Vec<
     let guests = document.guests.values().map(|guest| (guest.node, &guest.addresses));
     let mut neighbours = Vec::new();
     for (host, addresses) in hosts.chain(tasks).chain(guests).filter(|(host, _)| *host != node) {
-        // A host without a key cannot be sent anything that is encrypted.
+        // Encrypted traffic cannot be sent to a host without a key.
         let Some(host) = document.hosts.get(&host).and_then(|entry| place(entry, encrypted)) else { continue };
         let mac = link_address(addresses.iter().copied());
         neighbours.extend(addresses.iter().map(|&address| Neighbour { address, mac, host }));
@@ -80,7 +79,7 @@ fn neighbours(node: NodeId, document: &NetworkDocument, encrypted: bool) -> Vec<
     neighbours
 }
 
-/// Where a host is: between hosts, or within tunnels.
+/// A host's underlay address, or its tunnel address if the network is encrypted.
 fn place(host: &NetworkHost, encrypted: bool) -> Option<IpAddr> {
     if !encrypted {
         return Some(host.underlay);
@@ -89,8 +88,8 @@ fn place(host: &NetworkHost, encrypted: bool) -> Option<IpAddr> {
     Some(key.address().into())
 }
 
-/// Who on a network is sent anything new: of other hosts' tasks the document says it, of its own the host knows it better,
-/// but for those that are to end.
+/// Determines which tasks on a network receive new connections. The document decides for remote tasks and for draining
+/// ones; for other local tasks, the host's own view is fresher.
 pub(crate) struct Serving<'a> {
     pub(crate) node: NodeId,
     pub(crate) ready: &'a BTreeSet<TaskId>,
@@ -127,7 +126,7 @@ impl<'a> Serving<'a> {
             for port in &service.published {
                 let Some(number) = port.published else { continue };
                 let on_this_host = |endpoint: &&NetworkEndpoint| endpoint.node == self.node;
-                // On other hosts the port may be another service's.
+                // On other hosts, the port may belong to another service.
                 let is_elsewhere = port.mode == PublishMode::Host
                     && !self
                         .document
@@ -161,8 +160,8 @@ fn addresses<'a>(endpoints: impl Iterator<Item = &'a NetworkEndpoint>) -> Vec<Ip
     endpoints.flat_map(|endpoint| endpoint.addresses.iter().copied()).collect()
 }
 
-/// The interfaces of a task, those of more priority first, then in the order of its networks' names. Of those that lead
-/// outside, that with most `gateway_priority` has the default route, the first by name where several have as much.
+/// A task's interfaces, sorted by descending priority and then by network name. The non-internal one with the highest
+/// `gateway_priority` gets the default route; ties are broken by name.
 #[must_use]
 pub fn endpoints(assigned: &AssignedTask, networks: &BTreeMap<String, AssignedNetwork>) -> Vec<OverlayEndpoint> {
     let attachment = |name: &String| assigned.spec.networks.get(name);
@@ -178,7 +177,7 @@ pub fn endpoints(assigned: &AssignedTask, networks: &BTreeMap<String, AssignedNe
     let mut numbers = (0_u32..).map(|number| format!("eth{number}")).filter(|name| !chosen.contains(name.as_str()));
     let mut made = Vec::new();
     for (name, addresses) in ordered {
-        // A network that has not come yet keeps its number.
+        // A network that has not arrived yet keeps its interface number.
         let own = attachment(name).and_then(|attachment| attachment.interface_name.clone());
         let interface = own.or_else(|| numbers.next()).unwrap_or_else(|| "eth0".to_owned());
         let Some(network) = networks.get(name) else { continue };
@@ -205,7 +204,7 @@ mod tests {
 
     use super::*;
 
-    /// This host, 1, and another one, which receives 1,400 bytes at once and has announced `keys`.
+    /// This host (1), and another with an MTU of 1,400 bytes that has announced `keys`.
     fn told(encrypted: bool, keys: &[&PrivateKey]) -> HostNetworks {
         let host = |last: u8, mtu: Option<u32>, keys: Vec<TunnelKey>| NetworkHost {
             underlay: IpAddr::from([192, 0, 2, last]),
@@ -250,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_is_as_narrow_as_its_narrowest_host() {
+    fn network_mtu_is_the_minimum_of_its_hosts() {
         assert_eq!(network(&told(false, &[])).mtu, 1400 - OVERHEAD_IPV4);
         assert_eq!(network(&told(true, &[])).mtu, 1400 - 60 - OVERHEAD_IPV6);
         let mut chosen = told(false, &[]);
@@ -259,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_of_single_hosts_is_that_of_the_service_whose_task_is_here() {
+    fn host_mode_port_belongs_to_the_service_with_a_local_task() {
         let mut networks = told(false, &[]);
         let document = networks.documents.get_mut("net").expect("it");
         let port = |target: u16| serde_json::json!({"target": target, "published": 9090, "mode": "host"});
@@ -287,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn an_encrypted_network_sends_to_the_first_key_and_to_nobody_without_one() {
+    fn encrypted_network_uses_the_first_key_and_skips_hosts_without_one() {
         let [first, second] = [PrivateKey::generate(), PrivateKey::generate()];
         let sealed = network(&told(true, &[&second, &first]));
         assert!(sealed.encrypted);

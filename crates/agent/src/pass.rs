@@ -10,20 +10,20 @@ use crate::memory::Memory;
 use crate::plan::{Circumstances, Step, plan};
 use crate::report::{end_text, remember, report};
 
-/// What a pass decided.
+/// The result of a pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pass {
-    /// To be begun now.
+    /// The steps to start now.
     pub steps: Vec<Step>,
-    /// How every assigned task stands.
+    /// The status of every assigned task.
     pub report: Report,
-    /// To be kept before the steps begin.
+    /// Must be saved before the steps start.
     pub memory: Memory,
-    /// When to look again though nothing happens; `None`: time alone changes nothing.
+    /// When to run again without an event. `None` if no timer is needed.
     pub wake_at: Option<Timestamp>,
 }
 
-/// Decides one pass.
+/// Computes one pass.
 #[must_use]
 pub fn pass(want: &Assignment, have: &Observed, circumstances: Circumstances<'_>) -> Pass {
     let steps = plan(want, have, circumstances);
@@ -59,7 +59,7 @@ mod tests {
     use crate::host::ObservedContainer;
 
     #[test]
-    fn the_end_of_a_failed_start_is_not_that_of_its_task() {
+    fn exit_of_a_failed_start_does_not_end_the_task() {
         let task = TaskId::from_bits(1);
         let want: Assignment = serde_json::from_value(serde_json::json!({
             "node": NodeId::from_bits(2),
@@ -86,7 +86,7 @@ mod tests {
         let mut memory = Memory::default();
         let start = Step::Start { task, container: "c".to_owned(), restart: None, hooks: Vec::new() };
         memory.begin(&start);
-        // The engine knows the end before the step has told its outcome.
+        // The engine reports the exit before the step reports its outcome.
         let busy = BTreeSet::from([task]);
         let of = |memory: &Memory, busy: &BTreeSet<TaskId>| {
             let circumstances =

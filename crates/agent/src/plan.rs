@@ -1,6 +1,7 @@
-//! Pure. The next steps towards the assignment.
+//! Pure. Plans the next steps towards the assignment.
 //!
-//! Steps of different tasks may run at the same time. A task has one step at a time; the next one depends on the host after it.
+//! Steps of different tasks may run concurrently. A task has one step at a time; the next depends on the host's state
+//! after it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,58 +13,42 @@ use stack_model::{AssignedTask, Assignment, DesiredState, Health, RegistryCreden
 use crate::host::{Observed, ObservedContainer, ObservedState};
 use crate::memory::{Memory, STEADY, TaskMemory};
 
-/// One thing to do. So specific that nothing is left to decide.
+/// One action, fully specified so that executing it needs no decisions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// Make its images available: its own, and those that are mounted in it.
+    /// Pull the task's own and mounted images.
     Pull {
-        /// For which task.
         task: TaskId,
-        /// What it runs.
         assigned: Arc<AssignedTask>,
-        /// For the registries of the images, by the registry.
+        /// Credentials by registry.
         credentials: BTreeMap<String, RegistryCredential>,
     },
-    /// Make the container, with its volumes.
-    Create {
-        /// For which task.
-        task: TaskId,
-        /// What it runs.
-        assigned: Arc<AssignedTask>,
-    },
-    /// Start the container, and run what is to be run in it after that.
+    /// Create the container and its volumes.
+    Create { task: TaskId, assigned: Arc<AssignedTask> },
+    /// Start the container and run its `post_start` commands.
     Start {
-        /// For which task.
         task: TaskId,
-        /// The container.
         container: String,
-        /// What is run in it.
+        /// The `post_start` commands.
         hooks: Vec<Hook>,
-        /// `None`: for the first time. `Some`: again, and whether it had been steady before it ended.
+        /// `None` for the first start. For a restart, whether the previous run was long enough to reset the backoff.
         restart: Option<bool>,
     },
-    /// Ask the container to end, and end it when its grace is over.
+    /// Stop the container, killing it after its grace period.
     Stop {
-        /// Of which task.
         task: TaskId,
-        /// The container.
         container: String,
-        /// Because its health check failed.
+        /// Whether the reason is a failed health check.
         unhealthy: bool,
-        /// What is run in it before it is asked to end.
+        /// The `pre_stop` commands.
         hooks: Vec<Hook>,
     },
-    /// Remove the container and all that belongs to it alone.
-    Remove {
-        /// Of which task.
-        task: TaskId,
-        /// The container.
-        container: String,
-    },
+    /// Remove the container and everything that only it uses.
+    Remove { task: TaskId, container: String },
 }
 
 impl Step {
-    /// Whose step it is.
+    /// The task that the step belongs to.
     #[must_use]
     pub const fn task(&self) -> TaskId {
         match self {
@@ -75,12 +60,12 @@ impl Step {
         }
     }
 
-    /// What it does, for people.
+    /// A human-readable description.
     #[must_use]
     pub fn activity(&self) -> String {
         match self {
             Self::Pull { assigned, .. } => format!("pulling {}", assigned.spec.container.image.reference),
-            Self::Create { .. } => "making the container".to_owned(),
+            Self::Create { .. } => "creating the container".to_owned(),
             Self::Start { restart: None, .. } => "starting".to_owned(),
             Self::Start { restart: Some(_), .. } => "starting again".to_owned(),
             Self::Stop { unhealthy: true, .. } => "stopping: its health check failed".to_owned(),
@@ -102,26 +87,25 @@ impl Step {
     }
 }
 
-/// What to do, and when to look again though nothing happens.
+/// The planned steps and the next wake-up time.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Steps {
-    /// In order: what ends comes before what begins.
+    /// Ordered with stops and removals before starts.
     pub steps: Vec<Step>,
-    /// `None`: time alone changes nothing.
+    /// `None` if no timer is needed.
     pub wake_at: Option<Timestamp>,
 }
 
-/// What the plan is made from beside the assignment.
+/// The inputs of the plan besides the assignment.
 #[derive(Debug, Clone, Copy)]
 pub struct Circumstances<'a> {
-    /// What is remembered.
     pub memory: &'a Memory,
-    /// Tasks that have a step under way.
+    /// Tasks with a step in progress.
     pub busy: &'a BTreeSet<TaskId>,
     /// Tasks whose image is known to be on the host.
     pub pulled: &'a BTreeSet<TaskId>,
-    /// After a boot nothing is started before a controller was heard, or this time has come: what the host remembers may
-    /// have been given to another one meanwhile.
+    /// After a boot, nothing starts until a controller has responded or this time has passed, since the stored tasks
+    /// may have been reassigned meanwhile.
     pub start_not_before: Option<Timestamp>,
     /// The host's clock.
     pub now: Timestamp,
@@ -181,14 +165,14 @@ pub fn slot_name(assigned: &AssignedTask) -> String {
     format!("{}.{}", assigned.service, assigned.slot)
 }
 
-/// Whether the removal of a container would delete anonymous volumes that its slot still needs on this host.
+/// Whether removing a container would delete anonymous volumes that its slot still needs on this host.
 fn awaits_heir(container: &ObservedContainer, want: &Assignment, have: &Observed) -> bool {
     let Some(slot) = &container.volumes.heir else { return false };
     let mut heirs = want.tasks.iter().filter(|(_, assigned)| slot_name(assigned) == *slot).peekable();
     heirs.peek().is_some() && heirs.all(|(task, _)| !have.containers.contains_key(task))
 }
 
-/// Whether it is too early for a step. The pass is then repeated at that time.
+/// Whether it is too early for a step. If so, schedules another pass for that time.
 fn must_wait(at: Option<Timestamp>, now: Timestamp, steps: &mut Steps) -> bool {
     match at {
         Some(at) if at > now => {
@@ -252,7 +236,7 @@ fn next_step(
             let hooks = assigned.spec.container.pre_stop.clone();
             Some(Step::Stop { task, container: container.id.clone(), unhealthy: true, hooks })
         }
-        // What is to be run in it after its start was not, or not to its end: the agent was away.
+        // The `post_start` commands did not complete because the agent restarted.
         ObservedState::Running { .. } if is_starting(&memory, assigned) => {
             (!must_wait(memory.waits_until(now), now, steps)).then(|| start(None))
         }
@@ -263,7 +247,7 @@ fn next_step(
                 return None;
             }
             if memory.start_failed {
-                // The last start did not come about; whether the container may run again is not the question.
+                // The last start failed, so the restart policy does not apply.
                 let early = must_wait(circumstances.start_not_before, now, steps)
                     || must_wait(memory.waits_until(now), now, steps);
                 return (!early && ports_are_free()).then(|| start(None));
@@ -280,11 +264,11 @@ fn next_step(
     }
 }
 
-/// Ports of containers that are to end but have not yet, with what is known of each.
+/// The ports of containers that are still stopping, each with its task if known.
 type LeavingPorts<'a> = Vec<(u16, &'static str, Option<&'a AssignedTask>)>;
 
-/// Whether a container that is to end keeps the port from the task until then. Tasks of one service share their ports
-/// unless each owns its own.
+/// Whether a stopping container blocks the task's port. Tasks of one service share their ports unless each owns its
+/// own.
 fn keeps_port(number: u16, protocol: &str, leaving: Option<&AssignedTask>, assigned: &AssignedTask) -> bool {
     let of = |task: &AssignedTask| {
         task.spec
@@ -300,17 +284,17 @@ fn keeps_port(number: u16, protocol: &str, leaving: Option<&AssignedTask>, assig
     !is_shared
 }
 
-/// It cannot run here, and trying again is of no use.
+/// Whether the task cannot run here and retrying is pointless.
 pub(crate) fn is_rejected(memory: &TaskMemory) -> bool {
     memory.failure.as_ref().is_some_and(|failure| !failure.may_heal)
 }
 
-/// Its container runs, and what is to be run in it after its start has not ended well yet.
+/// Whether the container is running but its `post_start` commands have not succeeded yet.
 pub(crate) fn is_starting(memory: &TaskMemory, assigned: &AssignedTask) -> bool {
     !assigned.spec.container.post_start.is_empty() && !memory.post_started
 }
 
-/// A terminal phase was reported: the task never starts again, whatever is left of it.
+/// Whether a terminal phase was reported. The task then never starts again.
 pub(crate) fn has_ended(memory: &TaskMemory) -> bool {
     memory.reached.is_some_and(stack_model::Phase::is_terminal)
 }

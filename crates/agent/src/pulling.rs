@@ -1,4 +1,4 @@
-//! A pull with progress: lines of JSON, with the result in the last one.
+//! A pull with progress: JSON lines, with the result in the last one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,10 +15,10 @@ use stack_engine::image::{Credentials, Image, PullError, PullProgress, Reference
 use stack_model::Digest;
 use tokio::sync::mpsc;
 
-/// How often it is said how far a pull is.
+/// The interval between progress lines.
 const TELL: Duration = Duration::from_millis(200);
 
-/// Pure. How much of an image came.
+/// Pure. The download progress of an image.
 #[derive(Debug, Default)]
 struct Transfer {
     total_bytes: u64,
@@ -42,7 +42,7 @@ impl Transfer {
     }
 }
 
-/// Whether a caller wants to know how far it is.
+/// Whether the caller requested progress.
 pub fn is_asked_for(headers: &HeaderMap) -> bool {
     headers
         .get(header::ACCEPT)
@@ -99,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_came_of_all_layers_is_added_up() {
+    fn progress_is_summed_over_all_layers() {
         let layer = |digit: &str| -> Digest { format!("sha256:{}", digit.repeat(64)).parse().expect("a digest") };
         let mut transfer = Transfer::default();
         transfer.hear(PullProgress::Resolved { digest: layer("0"), total_bytes: 100 });

@@ -1,5 +1,5 @@
-//! The reconcile loop. Wake-ups have no content: assignments, events, finished steps and timers start the same pass over the
-//! whole state.
+//! The reconcile loop. Wake-ups carry no data: assignments, events, finished steps and timers all trigger the same pass
+//! over the whole state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::panic::AssertUnwindSafe;
@@ -22,21 +22,21 @@ use crate::networks::Networks;
 use crate::pass::pass;
 use crate::plan::{Circumstances, Step};
 
-/// How long after its start an agent that hears no controller waits before it starts anything from its ledger.
+/// How long a starting agent waits for a controller before it starts tasks from its ledger.
 const START_WITHOUT_CONTROLLER: Duration = Duration::from_secs(5);
-/// An agent that knows of nothing looks for the first word of a controller this often.
+/// How often an agent without an assignment checks for its first controller contact.
 const UNTIL_CONTACT: Duration = Duration::from_millis(200);
-/// Looks again though nothing happened, in case a wake-up was lost to somebody else's doing.
+/// The maximum interval between passes, in case an external change caused no wake-up.
 const AT_LEAST_EVERY: Duration = Duration::from_secs(10);
 
-const PANICKED: &str = "a defect in stackd interrupted this step; see its log. The step is retried";
+const PANICKED: &str = "a bug in stackd interrupted this step; see its log. The step will be retried";
 
-/// Whether a controller was heard since the agent started.
+/// Whether a controller has responded since the agent started.
 #[derive(Debug, Clone, Default)]
 pub struct Contact(Arc<std::sync::atomic::AtomicBool>);
 
 impl Contact {
-    /// A controller has said what the assignment is.
+    /// Records that a controller has sent the assignment.
     pub fn made(&self) {
         self.0.store(true, std::sync::atomic::Ordering::Release);
     }
@@ -46,28 +46,26 @@ impl Contact {
     }
 }
 
-/// The parts of a reconcile loop.
+/// The dependencies of a reconcile loop.
 pub struct Reconciler<H> {
-    /// What is looked at and worked on.
     pub host: Arc<H>,
-    /// What is wanted, and what is remembered.
+    /// The assignment and the per-task state.
     pub ledger: SharedLedger,
     /// Wakes the loop.
     pub wake: Arc<Notify>,
-    /// Whether a controller was heard.
+    /// Whether a controller has responded.
     pub contact: Contact,
-    /// The last report, for whoever sends it.
+    /// The latest report, for the session to send.
     pub reports: watch::Sender<Option<Report>>,
-    /// Where it is said which tasks serve.
+    /// Receives the set of serving tasks.
     pub networks: Networks,
-    /// Counters.
     pub metrics: AgentMetrics,
 }
 
 struct Ended {
     step: Step,
     outcome: Result<(), StepFailure>,
-    /// Everything that is logged of the step, with the user's request that it comes of.
+    /// The step's tracing span, including the user request that caused it.
     span: Span,
 }
 
@@ -77,14 +75,14 @@ fn span_of(step: &Step, want: &Assignment) -> Span {
         "task",
         id = %step.task(),
         step = step.kind(),
-        // What is not assigned any more is cleared away for nobody's request.
+        // Cleanup of an unassigned task has no originating request.
         service = assigned.map(|assigned| field::display(&assigned.service)),
         request = assigned.and_then(|assigned| assigned.request.as_ref()).map(field::display),
     )
 }
 
 impl<H: Host> Reconciler<H> {
-    /// Runs until `stop`; steps under way are given up, and done again by the next agent.
+    /// Runs until `stop`. Steps in progress are abandoned, and the next agent repeats them.
     pub async fn run(self, stop: CancellationToken) {
         let started = Instant::now();
         let mut running: JoinSet<Ended> = JoinSet::new();
@@ -99,7 +97,7 @@ impl<H: Host> Reconciler<H> {
                 () = tokio::time::sleep(pause) => {}
                 Some(ended) = running.join_next(), if !running.is_empty() => {
                     self.take_end(ended, &mut busy, &mut pulled).await;
-                    // Whatever else has ended meanwhile belongs to the same pass.
+                    // Handle all other finished steps in the same pass.
                     while let Some(ended) = running.try_join_next() {
                         self.take_end(ended, &mut busy, &mut pulled).await;
                     }
@@ -116,9 +114,9 @@ impl<H: Host> Reconciler<H> {
     ) {
         let ended = match ended {
             Ok(ended) => ended,
-            // Steps are never cancelled but by the end of everything, and a panic in one is an outcome of it.
+            // Steps are only cancelled at shutdown, and their panics are caught as outcomes.
             Err(error) => {
-                tracing::error!(%error, "a step did not end as it should");
+                tracing::error!(%error, "a step terminated unexpectedly");
                 return;
             }
         };
@@ -129,7 +127,7 @@ impl<H: Host> Reconciler<H> {
             (Step::Pull { assigned, .. }, Ok(())) => {
                 pulled.insert(task, assigned.spec.container.image.digest.clone());
             }
-            // The image may have been removed meanwhile: look for it again before the next try.
+            // The image may have been removed meanwhile, so check for it again before retrying.
             (Step::Create { .. }, _) => {
                 pulled.remove(&task);
             }
@@ -138,14 +136,14 @@ impl<H: Host> Reconciler<H> {
         if let Err(failure) = &ended.outcome {
             ended.span.in_scope(|| tracing::warn!(may_heal = failure.may_heal, "{failure}"));
         }
-        // The pass that follows at once writes it, for all that have ended, before anything is done because of it.
+        // The next pass runs immediately and saves this for all finished steps before acting on it.
         let mut ledger = self.ledger.lock().await;
         let mut memory = ledger.memory().clone();
         memory.end(&ended.step, ended.outcome, now());
         ledger.remember(memory);
     }
 
-    /// One pass: observe, plan, begin the steps, report. Answers when to look again.
+    /// One pass: observe, plan, start the steps, report. Returns the next wake-up time.
     async fn pass(
         &self,
         started: Instant,
@@ -162,7 +160,7 @@ impl<H: Host> Reconciler<H> {
         let want = ledger.assignment();
         self.host.keep_volumes(want.kept_volumes.as_ref().unwrap_or(&BTreeSet::new()));
         if is_awaited && want.generation == 0 {
-            // Nothing is known of what should run: no reason to end anything.
+            // Without an assignment, do not stop anything.
             return Some(now + UNTIL_CONTACT.into());
         }
         pulled.retain(|task, _| want.tasks.contains_key(task));
@@ -173,7 +171,7 @@ impl<H: Host> Reconciler<H> {
         self.metrics.tasks(want.tasks.len(), have.containers.len());
         let is_news = decided.memory != *ledger.memory() || !ledger.is_saved();
         drop(ledger);
-        // Nobody else changes the memory.
+        // Only this loop changes the memory.
         if is_news {
             self.ledger.change(|ledger| ledger.set_memory(decided.memory)).await;
         }
@@ -193,7 +191,7 @@ impl<H: Host> Reconciler<H> {
             running.spawn(async move {
                 let begun = Instant::now();
                 let outcome = AssertUnwindSafe(host.execute(&step).instrument(span.clone())).catch_unwind().await;
-                // A defect, which must not keep the task from being tried again.
+                // A panic must not prevent the task from being retried.
                 let outcome =
                     outcome.unwrap_or_else(|_panic| Err(StepFailure { message: PANICKED.to_owned(), may_heal: true }));
                 let milliseconds = begun.elapsed().as_millis();

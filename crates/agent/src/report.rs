@@ -8,13 +8,13 @@ use crate::host::{Observed, ObservedContainer, ObservedState};
 use crate::memory::{Memory, TaskMemory};
 use crate::plan::{Circumstances, is_rejected, is_starting};
 
-/// The number of failed pulls in a row that is no accident: another host may have the image.
+/// After this many consecutive failed pulls, the failure counts as persistent. Another host may have the image.
 const TOO_MANY_PULLS: u32 = 2;
-/// Every controller keeps the message.
+/// Limited because every controller stores the message.
 const LONGEST_MESSAGE: usize = 4096;
 
-/// How every assigned task stands. Phases never go back: the furthest that was reached is in `memory`, which the caller
-/// updates from the report ([`remember`]).
+/// The status of every assigned task. Phases never go backwards: `memory` has the furthest one reached, and the caller
+/// updates it from the report ([`remember`]).
 #[must_use]
 pub fn report(want: &Assignment, have: &Observed, circumstances: Circumstances<'_>) -> Report {
     let Circumstances { memory, busy, pulled, now, .. } = circumstances;
@@ -37,14 +37,14 @@ pub fn report(want: &Assignment, have: &Observed, circumstances: Circumstances<'
     Report { node: want.node, generation: want.generation, tasks, inventory: Some(have.inventory.clone()) }
 }
 
-/// The reason why a task does not start, and the remedies.
+/// The reason and remedies for a task that is blocked by a missing volume.
 pub(crate) fn missing_volume(name: &str) -> String {
     format!(
         "volume `{name}` is missing on this host, or is not the one that had the data. Promote its standby copy if it has one (stack volume promote {name}), restore a backup (stack backup restore {name}), or give the data up (stack volume forget {name})"
     )
 }
 
-/// Notes the phases that a report names.
+/// Records the phases in a report.
 pub fn remember(memory: &mut Memory, report: &Report) {
     for (task, status) in &report.tasks {
         let memory = memory.tasks.entry(*task).or_default();
@@ -69,12 +69,12 @@ fn status(
         anonymous_volumes: container.map(|container| container.volumes.anonymous.clone()).unwrap_or_default(),
         ..TaskStatus::assigned(now)
     };
-    // Since when, where the container itself tells it.
+    // When the phase began, if the container reports it.
     let mut since = None;
     let stopping = assigned.desired == DesiredState::Stopped;
     let trouble = || {
         let failure = memory.failure.as_ref()?;
-        // Pauses, not what is left of them: a report changes only when something has happened.
+        // Report the full delay, not the remaining time, so that a report only changes on events.
         Some(if failure.may_heal {
             format!("{failure}; trying again after {}", memory.retry_pause())
         } else {
@@ -85,7 +85,7 @@ fn status(
         Some(ObservedState::Running { pid, since: started, health }) => {
             status.pid = Some(*pid);
             status.health = *health;
-            // Why it was started again, while it was.
+            // After a restart, keep reporting the exit code that caused it.
             status.exit_code = memory.last_code.filter(|_| memory.restarts > 0);
             status.last_end = memory.last_end.clone().filter(|_| memory.restarts > 0);
             since = Some(*started);
@@ -100,7 +100,7 @@ fn status(
                 }
                 if *health == Some(Health::Unhealthy) {
                     let complaint = container.and_then(|container| container.complaint.as_deref());
-                    status.message = Some(with_complaint("its health check fails", complaint));
+                    status.message = Some(with_complaint("its health check is failing", complaint));
                 }
                 Phase::Running
             }
@@ -127,7 +127,7 @@ fn status(
                 });
                 Phase::Running
             } else if is_busy {
-                // Whether this is the end of its container or of an attempt to start it is known when the step has ended.
+                // Only the step's outcome shows whether this is an exit or a failed start.
                 status.message = memory.activity.clone();
                 Phase::Starting
             } else if !memory.has_failed(*code) {
@@ -162,7 +162,7 @@ fn status(
     status
 }
 
-/// The beginning of a message that is too long.
+/// Truncates an overlong message.
 fn shorten(mut message: String) -> String {
     if message.len() > LONGEST_MESSAGE {
         message.truncate(message.floor_char_boundary(LONGEST_MESSAGE));
@@ -175,7 +175,7 @@ fn with_complaint(verdict: &str, complaint: Option<&str>) -> String {
     complaint.map_or_else(|| verdict.to_owned(), |complaint| format!("{verdict}: {complaint}"))
 }
 
-/// How a container ended, for people.
+/// A human-readable description of a container's exit.
 pub(crate) fn end_text(code: i32, out_of_memory: bool, memory: &TaskMemory) -> String {
     if out_of_memory {
         return "killed: it used more memory than its limit".to_owned();

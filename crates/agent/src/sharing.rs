@@ -1,4 +1,5 @@
-//! Images and volumes between hosts. The leader says which host to ask, and which host may ask here.
+//! Exchanges images and volumes between hosts. The leader decides which host to fetch from, and which hosts may fetch
+//! from this one.
 
 use std::collections::HashMap;
 use std::io;
@@ -16,44 +17,44 @@ use stack_model::NodeId;
 
 use crate::watch::Session;
 
-/// A permission is asked for again after this time.
+/// How long a permission is cached.
 const PERMITTED: Duration = Duration::from_secs(60);
-/// Another host may begin to read an offered volume for this time.
+/// How long another host has to start reading an offered volume.
 const OFFERED: Duration = Duration::from_secs(60);
-/// A leader that does not know these questions, or does not answer, is left alone for this time.
+/// Backoff for a leader that does not support these requests or does not respond.
 const SILENCE: Duration = Duration::from_secs(30);
 
-/// Reads a path of another host. With a body the request is a POST.
+/// Requests a path from another host. With a body, the request is a POST.
 pub type OpenHost = Arc<
     dyn Fn((NodeId, SocketAddr), String, Option<PeerStream>) -> BoxFuture<'static, io::Result<PeerStream>>
         + Send
         + Sync,
 >;
 
-/// The node that sent a request to this host, by its certificate.
+/// The node that sent a request, identified by its certificate.
 #[derive(Debug, Clone, Copy)]
 pub struct Asker(pub NodeId);
 
-/// Images and volumes between this host and others. Cheap to clone.
+/// Exchanges images and volumes with other hosts. Cheap to clone.
 #[derive(Clone)]
 pub struct Sharing(Arc<Inner>);
 
 struct Inner {
-    /// `None`: switched off.
+    /// `None` if image sharing is disabled.
     open: Option<OpenHost>,
     session: OnceLock<Weak<Session>>,
-    /// Which host may have which part of an image, and whether the leader knows it as one.
+    /// Cached permissions by host and image blob, and whether the leader knows that the blob belongs to the image.
     permitted: Mutex<HashMap<(NodeId, Wanted), (Instant, bool)>>,
-    /// No question to the leader before this time.
+    /// No requests are sent to the leader before this time.
     silent_until: Mutex<Option<Instant>>,
-    /// Reads the data of volumes from other hosts.
+    /// Reads volume data from other hosts.
     open_volumes: OnceLock<OpenHost>,
-    /// Volumes that a controller lets another host have: the host, the generation, and the end of the offer.
+    /// Volumes that a controller has offered to another host: the host, the generation, and the offer's expiry.
     offers: Mutex<HashMap<String, (NodeId, u64, Instant)>>,
 }
 
 impl Sharing {
-    /// `open` reads from other hosts; `None` switches the exchange of images off.
+    /// `open` reads from other hosts; `None` disables image sharing.
     #[must_use]
     pub fn new(open: Option<OpenHost>) -> Self {
         Self(Arc::new(Inner {
@@ -66,23 +67,23 @@ impl Sharing {
         }))
     }
 
-    /// The same, with a way to the volumes of other hosts. The exchange of images does not matter for them.
+    /// Adds access to other hosts' volumes, which is independent of image sharing.
     #[must_use]
     pub fn with_volumes(self, open: Option<OpenHost>) -> Self {
         if let Some(open) = open {
-            // It is set once, at the start.
+            // It is only set once, at startup.
             let _ = self.0.open_volumes.set(open);
         }
         self
     }
 
-    /// Lets another host get the data of a volume, once and soon.
+    /// Allows another host to fetch a volume's data once, for a limited time.
     pub(crate) fn offer(&self, volume: &str, to: NodeId, generation: u64) {
         let mut offers = self.0.offers.lock().unwrap_or_else(PoisonError::into_inner);
         offers.insert(volume.to_owned(), (to, generation, Instant::now() + OFFERED));
     }
 
-    /// Whether a host may have the data of a volume now. The offer is over then.
+    /// Whether a host may fetch a volume's data now. Consumes the offer.
     pub(crate) fn take_offer(&self, volume: &str, asker: NodeId, generation: u64) -> bool {
         let mut offers = self.0.offers.lock().unwrap_or_else(PoisonError::into_inner);
         let is_meant = |(to, offered, until): &(NodeId, u64, Instant)| {
@@ -91,7 +92,7 @@ impl Sharing {
         offers.get(volume).is_some_and(is_meant) && offers.remove(volume).is_some()
     }
 
-    /// Reads a path with the data of a volume from another host.
+    /// Requests volume data from another host.
     pub(crate) async fn open_volume(
         &self,
         host: (NodeId, SocketAddr),
@@ -100,11 +101,11 @@ impl Sharing {
     ) -> io::Result<PeerStream> {
         match self.0.open_volumes.get() {
             Some(open) => open(host, path, body).await,
-            None => Err(io::Error::other("this host reaches no other one")),
+            None => Err(io::Error::other("this host cannot connect to other hosts")),
         }
     }
 
-    /// The session with the leader has begun.
+    /// Sets the session with the leader.
     pub fn begin(&self, session: &Arc<Session>) {
         // A host has one session.
         let _ = self.0.session.set(Arc::downgrade(session));
@@ -125,7 +126,7 @@ impl Sharing {
         match session.ask_about_images(question).await {
             Ok(answer) => Some(answer),
             Err(error) => {
-                tracing::debug!(%error, "the leader does not say where images are");
+                tracing::debug!(%error, "could not get image locations from the leader");
                 let is_older = error
                     .refused()
                     .is_some_and(|body| matches!(body.code, ErrorCode::NotFound | ErrorCode::BadRequest));
@@ -138,10 +139,11 @@ impl Sharing {
         }
     }
 
-    /// Whether another host may have a part of an image from this one. False: this host has to look whether it is one.
+    /// Checks that another host may fetch an image blob. Returns false if this host must still verify that the blob
+    /// belongs to the image.
     ///
     /// # Errors
-    /// The reason, for people.
+    /// Returns the reason for the denial.
     pub async fn permits(&self, Asker(asker): Asker, wanted: &Wanted) -> Result<bool, String> {
         if self.0.open.is_none() {
             return Err("this host does not share images (`share_images`)".to_owned());
@@ -160,16 +162,16 @@ impl Sharing {
                 Ok(belongs)
             }
             Some(ImagesAnswer::Refused { reason }) => Err(reason),
-            _ => Err("no controller says whether this host may have the image".to_owned()),
+            _ => Err("no controller has confirmed that this host may fetch the image".to_owned()),
         }
     }
 }
 
 impl Sharing {
-    /// Reads a part of an image from a host, from a position on.
+    /// Reads an image blob from a host, starting at an offset.
     ///
     /// # Errors
-    /// When the host does not send it, or the exchange of images is switched off.
+    /// Fails if the host does not send it or image sharing is disabled.
     pub async fn read_from(&self, host: (NodeId, SocketAddr), wanted: &Wanted, from: u64) -> io::Result<PeerStream> {
         let Some(open) = &self.0.open else {
             return Err(io::Error::other("this host does not share images (`share_images`)"));
@@ -222,7 +224,7 @@ impl Peers for Sharing {
         };
         let (image, blob) = (wanted.image.clone(), wanted.blob.clone());
         let sharing = self.clone();
-        // In the background: if it fails, only the choice of the next source is worse.
+        // Report in the background: a failure only degrades the choice of the next source.
         tokio::spawn(async move { sharing.ask(ImagesQuestion::Ended { image, blob, received, wrong }).await });
     }
 }

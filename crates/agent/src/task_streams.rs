@@ -1,5 +1,5 @@
-//! A client and a process, connected: input, output, signals and the size of the terminal, until one of them leaves. Nothing
-//! accumulates here. A client that reads slowly is waited for by a command. A container cuts such a client off.
+//! Connects a client to a process: input, output, signals and terminal size, until either side ends. Nothing is
+//! buffered here. An exec waits for a slow client; a container disconnects it.
 
 use std::time::Duration;
 
@@ -18,17 +18,17 @@ use tokio::sync::mpsc;
 
 use crate::http::Refusal;
 
-/// Frames that wait for the connection to take them.
+/// Maximum number of frames queued for the connection.
 const AHEAD: usize = 4;
-/// After its client has gone a command has this time to end, before it is killed.
+/// How long a command may run after its client disconnects before it is killed.
 const GRACE: Duration = Duration::from_secs(10);
 
-/// What a client sends.
+/// Frames from the client.
 pub(crate) type Incoming = FrameReader<BodyDataStream>;
-/// What it gets.
+/// Frames to the client.
 pub(crate) type Outgoing = mpsc::Sender<Frame>;
 
-/// Reads what a client wants from the first frame of a body.
+/// Parses the client's request from the first frame of a body.
 pub(crate) async fn begin<T: DeserializeOwned>(body: Body) -> Result<(T, Incoming), Refusal> {
     let refuse = |reason: String| Refusal::new(ErrorCode::BadRequest, reason);
     let mut incoming = FrameReader::new(body.into_data_stream());
@@ -38,12 +38,12 @@ pub(crate) async fn begin<T: DeserializeOwned>(body: Body) -> Result<(T, Incomin
                 .map_err(|error| refuse(format!("the first frame is not valid: {error}")))?;
             Ok((wanted, incoming))
         }
-        Ok(_) => Err(refuse("the first frame does not say what is wanted".to_owned())),
+        Ok(_) => Err(refuse("the first frame is not a request".to_owned())),
         Err(error) => Err(Refusal::of(ErrorCode::BadRequest, &error)),
     }
 }
 
-/// The sender of frames, and the body that carries them.
+/// A frame sender, and the response body that carries its frames.
 pub(crate) fn outgoing() -> (Outgoing, Body) {
     let (sender, receiver) = mpsc::channel::<Frame>(AHEAD);
     let frames = futures::stream::unfold(receiver, async |mut receiver| Some((receiver.recv().await?, receiver)));
@@ -54,14 +54,14 @@ pub(crate) const fn terminal_size(size: WindowSize) -> TerminalSize {
     TerminalSize { rows: size.rows, columns: size.columns }
 }
 
-/// What a client is connected to.
+/// The process that a client is connected to.
 #[derive(Debug, Clone)]
 pub(crate) enum Process {
-    /// A command in a container: it is there for its client.
+    /// An exec, which ends with its client.
     Command(ExecId),
-    /// The first process of a container. It goes on without its clients.
+    /// A container's first process, which outlives its clients.
     Container(ContainerId),
-    /// The first process of a container that is there for its client.
+    /// The first process of a one-off container, which ends with its client.
     OneOff(ContainerId),
 }
 
@@ -74,7 +74,7 @@ impl Process {
             }
         };
         if let Some(failure) = failure {
-            tracing::debug!(failure, "a terminal keeps its size");
+            tracing::debug!(failure, "could not resize a terminal");
         }
     }
 
@@ -86,11 +86,11 @@ impl Process {
             }
         };
         if let Some(failure) = failure {
-            tracing::debug!(failure, number, "a signal did not arrive");
+            tracing::debug!(failure, number, "could not deliver a signal");
         }
     }
 
-    /// Waits for the end; `None`: nobody knows the exit code.
+    /// Waits for the exit. `None` if the exit code is unknown.
     async fn ended(&self, engine: &Engine) -> Option<i32> {
         match self {
             Self::Command(id) => engine.exec_wait(id).await.ok().flatten(),
@@ -106,18 +106,18 @@ impl Process {
     }
 }
 
-/// How a conversation ends.
+/// How a session ends.
 #[derive(Debug, PartialEq, Eq)]
 enum Left {
     /// There is no more output.
     Finished,
-    /// The client has left the process to itself.
+    /// The client detached, leaving the process running.
     Detached,
-    /// The client is gone.
+    /// The client disconnected.
     Gone,
 }
 
-/// Carries the streams until the process ends or the client leaves.
+/// Relays the streams until the process exits or the client leaves.
 pub(crate) async fn carry(
     engine: Engine,
     process: Process,
@@ -128,7 +128,7 @@ pub(crate) async fn carry(
     let Attachment { input, output, .. } = attachment;
     let left = tokio::select! {
         left = carry_input(&engine, &process, &mut incoming, input) => left,
-        // Also while the process reads no input.
+        // Detects a disconnect even while the process is not reading its input.
         () = outgoing.closed() => Left::Gone,
         left = carry_output(output, &outgoing) => left,
     };
@@ -150,23 +150,23 @@ pub(crate) async fn carry(
 }
 
 fn unknown() -> ErrorBody {
-    ErrorBody::new(ErrorCode::Internal, "the process has ended, and its exit code is not known")
+    ErrorBody::new(ErrorCode::Internal, "the process has exited with an unknown exit code")
 }
 
-/// Ends what is there for a client that has gone.
+/// Stops a process that is tied to a disconnected client.
 async fn end(engine: &Engine, process: &Process) {
     match process {
         Process::Command(id) => {
-            tracing::info!(exec = %id, "the client of a command is gone: the command ends");
+            tracing::info!(exec = %id, "a command's client disconnected; stopping the command");
             process.signal(engine, nix::libc::SIGHUP).await;
             if tokio::time::timeout(GRACE, engine.exec_wait(id)).await.is_err() {
                 process.signal(engine, nix::libc::SIGKILL).await;
             }
         }
         Process::OneOff(id) => {
-            tracing::info!(container = %id, "the client of a container is gone: the container ends");
+            tracing::info!(container = %id, "a container's client disconnected; stopping the container");
             if let Err(error) = engine.stop(id, None).await {
-                tracing::warn!(container = %id, %error, "a container could not be stopped");
+                tracing::warn!(container = %id, %error, "could not stop a container");
             }
         }
         Process::Container(_) => {}
@@ -174,7 +174,7 @@ async fn end(engine: &Engine, process: &Process) {
 }
 
 async fn carry_input(engine: &Engine, process: &Process, incoming: &mut Incoming, mut input: AttachedInput) -> Left {
-    // The input of a container is there for its next client, too.
+    // A container's stdin stays open for its next client.
     let ends = !matches!(process, Process::Container(_));
     loop {
         let frame = match incoming.next().await {
@@ -182,13 +182,13 @@ async fn carry_input(engine: &Engine, process: &Process, incoming: &mut Incoming
             Ok(None) => return Left::Gone,
             Err(error) => {
                 if let ReadFrameError::Frame(error) = error {
-                    tracing::warn!(%error, "a client does not speak as agreed");
+                    tracing::warn!(%error, "a client violated the protocol");
                 }
                 return Left::Gone;
             }
         };
         match frame {
-            // A process that has closed its input, or has none, may still have something to say.
+            // A process without an open stdin may still produce output.
             Frame::Input(bytes) => drop(input.write(&bytes).await),
             Frame::EndOfInput if ends => drop(input.end().await),
             Frame::EndOfInput => {}
@@ -206,7 +206,7 @@ async fn carry_output(mut output: AttachedOutput, outgoing: &Outgoing) -> Left {
             Ok(Some(chunk)) => chunk,
             Ok(None) => return Left::Finished,
             Err(error) => {
-                tracing::debug!(%error, "the streams of a process have broken");
+                tracing::debug!(%error, "the streams of a process broke");
                 return Left::Finished;
             }
         };
@@ -220,7 +220,7 @@ async fn carry_output(mut output: AttachedOutput, outgoing: &Outgoing) -> Left {
     }
 }
 
-/// Carries a connection of a client to a port, until both directions have ended or one side is gone.
+/// Relays a client's connection to a port until both directions are closed or one side is gone.
 pub(crate) async fn relay(connection: TcpStream, mut incoming: Incoming, outgoing: Outgoing) {
     let (from, mut to) = connection.into_split();
     let sending = async {
@@ -234,7 +234,7 @@ pub(crate) async fn relay(connection: TcpStream, mut incoming: Incoming, outgoin
     };
     let receiving = async {
         loop {
-            // An idle connection costs no buffer.
+            // Wait before allocating, so that an idle connection needs no buffer.
             from.readable().await?;
             let mut buffer = Vec::with_capacity(PIECE);
             let frame = match from.try_read_buf(&mut buffer) {

@@ -17,23 +17,21 @@ use stack_model::{AssignedNetwork, AssignedTask, NodeId, Placeholders, Slot, Tas
 use crate::files;
 use crate::overlay;
 
-/// The label that names the task a container was made for. What has it belongs to the agent.
+/// The label with a container's task id. The agent owns every container that has it.
 pub const TASK_LABEL: &str = "stack.task";
 
-/// Where a task runs.
+/// The host that a task runs on.
 #[derive(Debug, Clone, Copy)]
 pub struct TaskHost<'a> {
-    /// The node.
     pub node: NodeId,
-    /// Its own name.
     pub node_name: &'a str,
-    /// The networks that it is on.
+    /// The host's networks.
     pub networks: &'a BTreeMap<String, AssignedNetwork>,
-    /// Where the files of the host's tasks are.
+    /// The directory of the task files.
     pub files: &'a Path,
 }
 
-/// The task as the placeholders in its specification name it.
+/// The values for the placeholders in a task's specification.
 fn placeholders<'a>(task: TaskId, assigned: &'a AssignedTask, place: TaskHost<'a>) -> Placeholders<'a> {
     let AssignedTask { service, slot, .. } = assigned;
     Placeholders {
@@ -46,13 +44,13 @@ fn placeholders<'a>(task: TaskId, assigned: &'a AssignedTask, place: TaskHost<'a
     }
 }
 
-/// The content of a secret or config with its templates filled in.
+/// The content of a secret or config with its templates expanded.
 #[must_use]
 pub fn filled(text: &str, task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> String {
     placeholders(task, assigned, place).fill_file(text, &assigned.spec.container.environment)
 }
 
-/// The container of a task. The image is named by the digest that the task is pinned to.
+/// A task's container configuration. The image is referenced by the task's pinned digest.
 #[must_use]
 pub fn container_config(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> ContainerConfig {
     let container = &assigned.spec.container;
@@ -157,7 +155,7 @@ pub fn container_config(task: TaskId, assigned: &AssignedTask, place: TaskHost<'
     }
 }
 
-/// The names on the host of the task's volumes that somebody else must have made.
+/// The host names of the task's external volumes, which must already exist.
 #[must_use]
 pub fn external_volumes(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> BTreeSet<String> {
     let placeholders = placeholders(task, assigned, place);
@@ -165,16 +163,15 @@ pub fn external_volumes(task: TaskId, assigned: &AssignedTask, place: TaskHost<'
     volumes.map(|(key, volume)| placeholders.fill(volume.name.as_ref().unwrap_or(key))).collect()
 }
 
-/// A volume that is made with more than a name.
+/// A volume with labels or options.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DescribedVolume {
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// What is mounted there, in the words of Docker's local driver; none: a directory of the host.
+    /// The options of Docker's local driver. If empty, the volume is a host directory.
     pub options: BTreeMap<String, String>,
 }
 
-/// The task's own volumes that have labels or options, by their names on the host: they are made before the container.
+/// The task's volumes that have labels or options, by volume name on the host. They are created before the container.
 #[must_use]
 pub fn described_volumes(
     task: TaskId,
@@ -195,7 +192,7 @@ pub fn described_volumes(
     volumes
 }
 
-/// What an image is called on the host: by the digest that it is pinned to.
+/// An image's reference on the host, using its pinned digest.
 fn pinned(image: &spec::Image) -> String {
     image.digest.as_ref().map_or_else(|| image.reference.clone(), ToString::to_string)
 }
@@ -215,7 +212,7 @@ pub(crate) fn slot_of(labels: &BTreeMap<String, String>) -> Option<String> {
     Some(format!("{}/{}.{}", labels.get("stack.stack")?, labels.get("stack.service")?, labels.get("stack.slot")?))
 }
 
-/// The labels that containers of Docker Swarm have. Programs on the host find the service of a container by them.
+/// Docker Swarm's container labels, which tools on the host use to find a container's service.
 fn swarm_labels(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> Vec<(&'static str, String)> {
     let key = &assigned.service;
     let given = assigned.spec.container.labels.get(OWN_NAME);
@@ -232,14 +229,14 @@ fn swarm_labels(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> V
         ("com.docker.swarm.task.name", format!("{service}.{slot}.{task}")),
         ("com.docker.swarm.service.name", service),
     ];
-    // A service with a name of its own is in no stack for Docker's clients.
+    // To Docker clients, a service with an explicit name belongs to no stack.
     labels.into_iter().chain(given.is_none().then(|| (NAMESPACE, key.stack.to_string()))).collect()
 }
 
-/// Secrets and configs, each as a mount of its own.
+/// One mount for each secret and config.
 fn file_mounts(task: TaskId, assigned: &AssignedTask, place: TaskHost<'_>) -> impl Iterator<Item = ContainerMount> {
     assigned.spec.files.iter().enumerate().map(move |(index, file)| ContainerMount {
-        // Nobody else on the host has a use for it.
+        // No other container needs access to it.
         relabel: Some(Relabel::Private),
         target: file.reference.target.clone(),
         read_only: true,

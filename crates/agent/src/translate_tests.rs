@@ -1,4 +1,4 @@
-//! What a task becomes in the engine's words.
+//! Tests of the conversion from a task to the engine's types.
 
 use super::*;
 
@@ -14,7 +14,7 @@ fn place(networks: &BTreeMap<String, AssignedNetwork>) -> TaskHost<'_> {
 }
 
 #[test]
-fn the_finer_limits_and_namespaces_reach_the_engine() {
+fn fine_grained_limits_and_namespaces_reach_the_engine() {
     let assigned = assigned(serde_json::json!({
         "container": {
             "image": {"reference": "web"}, "storage_size": 4096, "runtime": "crun",
@@ -75,7 +75,7 @@ fn the_finer_limits_and_namespaces_reach_the_engine() {
 }
 
 #[test]
-fn a_volume_with_labels_or_options_is_made_first() {
+fn volume_with_labels_or_options_is_created_first() {
     let assigned = assigned(serde_json::json!({
         "container": {
             "image": {"reference": "web"},
@@ -131,6 +131,6 @@ fn interfaces_follow_the_priorities_of_their_networks() {
         .iter()
         .map(|endpoint| (endpoint.network.as_str(), endpoint.interface.as_str(), !endpoint.gateways.is_empty()))
         .collect();
-    // The name that the user chose is nobody else's number.
+    // Automatic numbering skips the name that the user chose.
     assert_eq!(seen, [("b", "eth0", false), ("a", "eth1", false), ("c", "eth2", true)]);
 }

@@ -1,4 +1,4 @@
-//! What the tasks of this host use: a sample every few seconds, an hour of history, and metrics.
+//! Resource usage of this host's tasks: a sample every few seconds, an hour of history, and metrics.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,10 +21,10 @@ use tokio_util::sync::CancellationToken;
 use crate::translate::TASK_LABEL;
 use crate::usage_history::{Counters, History};
 
-/// Between two samples.
+/// The sampling interval.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// A task, as the labels of its container name it.
+/// A task, as identified by its container's labels.
 #[derive(Debug, Clone)]
 struct Subject {
     service: ServiceKey,
@@ -42,11 +42,11 @@ impl Subject {
     }
 }
 
-/// What the host as a whole has used.
+/// Host-wide usage counters.
 #[derive(Debug, Clone, Copy, Default)]
 struct HostCounters {
     at: u64,
-    /// Ticks of all processors: busy, and all.
+    /// Busy and total ticks of all CPUs.
     busy: u64,
     all: u64,
 }
@@ -73,7 +73,6 @@ impl fmt::Debug for Usage {
 }
 
 impl Usage {
-    /// Without samples.
     #[must_use]
     pub fn new(engine: &Engine) -> Self {
         Self { engine: engine.clone(), began: Instant::now(), known: Arc::default() }
@@ -94,9 +93,9 @@ impl Usage {
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         while stop.run_until_cancelled(ticks.tick()).await.is_some() {
             let usage = self.clone();
-            // It reads some files for each container.
+            // Sampling reads several files per container.
             if let Err(error) = tokio::task::spawn_blocking(move || usage.look()).await {
-                tracing::warn!(%error, "a sample of the tasks' usage is missing");
+                tracing::warn!(%error, "could not sample the tasks' usage");
             }
         }
     }
@@ -116,7 +115,7 @@ impl Usage {
         let host = host(at());
         let mut known = self.known();
         let mut before = std::mem::take(&mut known.tasks);
-        // What does not run any more is forgotten.
+        // Tasks that are no longer running are dropped.
         for (task, subject, counters) in samples {
             let history = match before.remove(&task) {
                 Some((_, mut history)) => {
@@ -133,7 +132,7 @@ impl Usage {
         }
     }
 
-    /// Everything that is known.
+    /// The current usage and its history.
     #[must_use]
     pub fn view(&self) -> HostUsage {
         let known = self.known();
@@ -148,7 +147,7 @@ impl Usage {
     }
 }
 
-/// Pure. Thousandths of a processor between two moments. Before the first one nothing is known.
+/// Pure. The CPU usage between two samples, in millicores. Nothing is known before the first sample.
 fn busy(before: &HostCounters, now: &HostCounters, processors: u32) -> u64 {
     let all = now.all.saturating_sub(before.all);
     if before.at == 0 || all == 0 {
@@ -170,12 +169,12 @@ fn host(at: u64) -> Option<(HostUsage, HostCounters)> {
     Some((usage, HostCounters { at: at.max(1), busy, all }))
 }
 
-/// Pure. The processors of `/proc/stat`, and their ticks: busy, and all. See proc(5).
+/// Pure. Parses the CPU count and the busy and total ticks from `/proc/stat`; see proc(5).
 fn processor_times(stat: &str) -> Option<(u32, u64, u64)> {
     let processors = stat.lines().filter(|line| line.starts_with("cpu") && !line.starts_with("cpu ")).count();
     let ticks: Vec<u64> =
         stat.lines().next()?.split_whitespace().skip(1).filter_map(|word| word.parse().ok()).collect();
-    // Time of guests is also that of their host's processes.
+    // Guest time is already included in user time.
     let all: u64 = ticks.iter().take(8).sum();
     let idle: u64 = ticks.iter().skip(3).take(2).sum();
     Some((u32::try_from(processors).ok()?, all - idle, all))
@@ -185,10 +184,10 @@ impl Collector for Usage {
     fn encode(&self, mut encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
         type Number = fn(&Counters) -> u64;
         let counters: [(&str, &str, Number); 4] = [
-            ("stack_task_network_received_bytes", "Received by a task", |found| found.received),
-            ("stack_task_network_sent_bytes", "Sent by a task", |found| found.sent),
-            ("stack_task_disk_read_bytes", "Read from disks by a task", |found| found.read),
-            ("stack_task_disk_written_bytes", "Written to disks by a task", |found| found.written),
+            ("stack_task_network_received_bytes", "Bytes received by a task", |found| found.received),
+            ("stack_task_network_sent_bytes", "Bytes sent by a task", |found| found.sent),
+            ("stack_task_disk_read_bytes", "Bytes read from disk by a task", |found| found.read),
+            ("stack_task_disk_written_bytes", "Bytes written to disk by a task", |found| found.written),
         ];
         let known = self.known();
         let tasks: Vec<_> = known
@@ -206,13 +205,10 @@ impl Collector for Usage {
             })
             .collect();
         drop(known);
-        let (name, help) = ("stack_task_cpu_seconds", "Processor time of a task");
+        let (name, help) = ("stack_task_cpu_seconds", "CPU time of a task");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
         for (labels, found) in &tasks {
-            #[expect(
-                clippy::cast_precision_loss,
-                reason = "a century has fewer microseconds than the type has exact numbers"
-            )]
+            #[expect(clippy::cast_precision_loss, reason = "the type represents a century of microseconds exactly")]
             let seconds = (found.cpu_nanoseconds / 1000) as f64 / 1e6;
             ConstCounter::new(seconds).encode(family.encode_family(labels)?)?;
         }
@@ -222,8 +218,7 @@ impl Collector for Usage {
                 ConstCounter::new(number(found)).encode(family.encode_family(labels)?)?;
             }
         }
-        let (name, help) =
-            ("stack_task_memory_bytes", "Memory of a task, without the page cache that can be taken back");
+        let (name, help) = ("stack_task_memory_bytes", "Memory of a task, excluding reclaimable page cache");
         let mut family = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
         for (labels, found) in &tasks {
             let bytes = i64::try_from(found.memory_bytes).unwrap_or(i64::MAX);
@@ -238,7 +233,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_s_processors_are_busy_in_part() {
+    fn host_cpu_usage_is_computed() {
         let stat = "cpu  100 0 100 700 100 0 0 0 50 0\ncpu0 1 2\ncpu1 1 2\nintr 5\n";
         assert_eq!(processor_times(stat), Some((2, 200, 1000)));
         let at = |busy, all| HostCounters { at: 1, busy, all };

@@ -1,18 +1,18 @@
-//! Pure. Turns counters of the kernel into loads, and keeps an hour of them.
+//! Pure. Converts kernel counters to rates, and keeps an hour of them.
 
 use std::collections::VecDeque;
 
 use stack_api::tasks::usage::Load;
 use stack_engine::cgroup::Statistics;
 
-/// The minutes that are kept.
+/// The number of minutes to keep.
 const KEPT: usize = 60;
 const MINUTE: u64 = 60_000;
 
-/// What a container has used until a moment.
+/// A container's cumulative usage at one point in time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Counters {
-    /// Milliseconds of a clock that never goes back.
+    /// Milliseconds on a monotonic clock.
     pub at: u64,
     pub cpu_nanoseconds: u64,
     pub memory_bytes: u64,
@@ -24,7 +24,7 @@ pub(crate) struct Counters {
 
 impl Counters {
     pub fn new(at: u64, found: &Statistics) -> Self {
-        // Version 1 has a name of its own for the sum with all groups below.
+        // Cgroup v1 uses a separate name for the total including child cgroups.
         let cache = found.memory.get("total_inactive_file").or_else(|| found.memory.get("inactive_file"));
         Self {
             at,
@@ -37,12 +37,12 @@ impl Counters {
         }
     }
 
-    /// The load since an earlier moment. Counters begin anew with each start of a container.
+    /// The load since an earlier sample. Counters reset whenever a container starts.
     pub fn since(&self, before: &Self) -> Load {
         let time = self.at.saturating_sub(before.at).max(1);
         let per_second = |now: u64, before: u64| now.saturating_sub(before).saturating_mul(1000) / time;
         Load {
-            // Nanoseconds in a millisecond are millionths of a processor.
+            // Nanoseconds per millisecond are millionths of a CPU.
             cpu_millis: self.cpu_nanoseconds.saturating_sub(before.cpu_nanoseconds) / time / 1000,
             memory_bytes: self.memory_bytes,
             received_bytes: per_second(self.received, before.received),
@@ -53,13 +53,13 @@ impl Counters {
     }
 }
 
-/// The loads of one container.
+/// The load history of one container.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct History {
     pub last: Counters,
     pub now: Load,
     pub minutes: VecDeque<Load>,
-    /// Where the minute began that is under way, and the most memory in it.
+    /// The counters at the start of the current minute, with its peak memory.
     minute: Counters,
     most_memory: u64,
 }
@@ -94,7 +94,7 @@ mod tests {
     fn an_hour_is_kept_and_no_more() {
         let at = |seconds: u64| Counters {
             at: seconds * 1000,
-            // Half a processor, 100 bytes each second.
+            // Half a CPU, 100 bytes per second.
             cpu_nanoseconds: seconds * 500_000_000,
             memory_bytes: if seconds % 60 == 5 { 900 } else { 100 },
             received: seconds * 100,
@@ -107,7 +107,7 @@ mod tests {
         let expected = Load { cpu_millis: 500, memory_bytes: 900, received_bytes: 100, ..Load::default() };
         assert_eq!(history.now, Load { memory_bytes: 100, ..expected });
         assert_eq!(Vec::from(history.minutes.clone()), vec![expected; KEPT]);
-        // The container has started again: its counters are small.
+        // The container restarted, which reset its counters.
         history.add(Counters { at: 10_000_000, ..Counters::default() });
         assert_eq!(history.now, Load::default());
     }

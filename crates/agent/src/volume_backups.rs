@@ -1,7 +1,7 @@
-//! Backups by the schedule of a volume, written to their target by the host with the data.
+//! Scheduled volume backups, written to their target by the host that has the data.
 //!
-//! The name of a backup ends with its series, which stands for one volume id in one cluster. Retention removes only backups of its own
-//! series, so an empty volume of the same name never pushes out those of a lost one.
+//! A backup's name ends with its series, which identifies one volume id in one cluster. Retention only removes backups
+//! of its own series, so an empty volume of the same name never displaces those of a lost one.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use crate::http_volume_data::refusal;
 use crate::locks::NamedLocks;
 
 const SERIES_DIGITS: usize = 12;
-/// For all `before` commands of a backup together, and again for all `after` commands.
+/// The total timeout for a backup's `before` commands, and again for its `after` commands.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// Writes the backups of this host.
@@ -37,7 +37,7 @@ const HOOK_TIMEOUT: Duration = Duration::from_secs(3600);
 pub(crate) struct Saver {
     engine: Engine,
     cluster_id: String,
-    /// By volume. Two backups at once would mix their commands.
+    /// Locked by volume, since concurrent backups would interleave their commands.
     running: NamedLocks,
 }
 
@@ -64,13 +64,13 @@ fn failed(error: PlaceError) -> Refusal {
     Refusal::of(if error.is_missing() { ErrorCode::NotFound } else { ErrorCode::Upstream }, &error)
 }
 
-/// Writes a backup unless it is there, and removes old ones.
+/// Writes a backup unless it exists, and removes old ones.
 pub(crate) async fn save(
     State(saver): State<Saver>,
     Path(name): Path<String>,
     Json(request): Json<SaveVolumeRequest>,
 ) -> Result<Json<()>, Refusal> {
-    // On a task of its own: the `after` commands must run also if the leader goes away.
+    // Use a separate task: the `after` commands must run even if the leader disconnects.
     let saved = tokio::spawn(async move { saver.save(&name, &request).await }).await;
     saved.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?.map(Json)
 }
@@ -100,21 +100,21 @@ impl Saver {
             if let Some((mut copy, size)) = read? {
                 place.write(&file, &mut copy, Some(size)).await.map_err(failed)?;
             }
-            tracing::info!(volume = name, backup = file, place = ?place, "a volume is backed up");
-            // With the backup there, a second attempt would succeed and hide the failure.
+            tracing::info!(volume = name, backup = file, place = ?place, "backed up a volume");
+            // Not retryable: the backup exists, so a retry would succeed and hide the failure.
             after.map_err(|refusal| refusal.with_code(ErrorCode::Unprocessable))?;
         }
         let keep = usize::try_from(request.spec.keep).unwrap_or(usize::MAX);
         let removed = match place.remove_old((&prefix, &suffix), keep).await {
-            // A key that cannot delete protects the backups from an intruder.
+            // A key without delete permission protects the backups from an intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => {
-                tracing::warn!(volume = name, %error, "old backups stay: a lifecycle rule of the bucket must remove them");
+                tracing::warn!(volume = name, %error, "cannot delete old backups: a lifecycle rule on the bucket must remove them");
                 Vec::new()
             }
             removed => removed.map_err(failed)?,
         };
         for backup in removed {
-            tracing::info!(volume = name, backup, "an old backup is removed");
+            tracing::info!(volume = name, backup, "removed an old backup");
         }
         Ok(())
     }
@@ -125,12 +125,12 @@ impl Saver {
         }
         let failed = |reason: String| Refusal::new(ErrorCode::Conflict, format!("`{key}`: {reason}"));
         let container = request.task.and_then(|task| task.to_string().parse::<ContainerId>().ok());
-        let container = container.ok_or_else(|| failed("no task runs that could run the commands".to_owned()))?;
+        let container = container.ok_or_else(|| failed("no task is running to execute the commands".to_owned()))?;
         hooks::run(&self.engine, &container, hooks, HOOK_TIMEOUT).await.map_err(failed)
     }
 
-    /// Writes the archive to its directory. For a bucket it returns a local file and its size, so that the upload knows its
-    /// length, and containers without a local copy are not paused for its time.
+    /// Writes the archive to its directory. For a bucket, returns a local file and its size instead, so that the upload
+    /// knows its length and containers without a local copy are not paused during it.
     async fn read(
         &self,
         name: &str,
@@ -157,7 +157,7 @@ impl Saver {
     }
 }
 
-/// Whether this host could write backups.
+/// Checks that this host can write backups to a target.
 pub(crate) async fn check(Json(request): Json<BackupTargetRequest>) -> Result<Json<()>, Refusal> {
     lock(&request.spec)?;
     place(&request.spec, request.key.as_ref())?.check().await.map(Json).map_err(failed)
@@ -174,10 +174,10 @@ pub(crate) async fn list(
     ))
 }
 
-/// A backup as it is stored.
+/// Downloads a backup as stored.
 pub(crate) async fn read(Path(name): Path<String>, Json(request): Json<BackupTargetRequest>) -> Result<Body, Refusal> {
     if BackupName::parse(&name).is_none() {
-        return Err(Refusal::new(ErrorCode::BadRequest, format!("`{name}` is not the name of a backup")));
+        return Err(Refusal::new(ErrorCode::BadRequest, format!("`{name}` is not a valid backup name")));
     }
     place(&request.spec, request.key.as_ref())?.read(&name).await.map(Body::from_stream).map_err(failed)
 }

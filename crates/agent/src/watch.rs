@@ -1,7 +1,7 @@
 //! The node's session with the leader: register, heartbeat, watch the assignment, send reports.
 //!
-//! Six loops share the known leader. They decide nothing about tasks: they store assignments in the ledger and send the last
-//! report.
+//! Six loops share the current leader's address. They make no decisions about tasks: they store assignments in the
+//! ledger and send the latest report.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -31,72 +31,70 @@ use crate::metrics::AgentMetrics;
 use crate::networks::Networks;
 use crate::reconcile::Contact;
 
-/// The longest pause between two tries to reach a controller.
+/// The maximum backoff between attempts to reach a controller.
 const LONGEST_PAUSE: Duration = Duration::from_secs(2);
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
-/// The number of failed heartbeats in a row that is worth a line in the log.
+/// The number of consecutive failed heartbeats after which a warning is logged.
 const TOLD_FAILURES: u32 = 3;
-/// The longest pause between two tries where the cluster refuses this host.
+/// The maximum backoff while the cluster rejects this host.
 const LONGEST_REFUSAL: Duration = Duration::from_secs(60);
-/// A leader of an older version is told again after this time which start of the daemon speaks.
+/// How long to omit the daemon's incarnation after meeting an older leader.
 const OLDER_LEADER: Duration = Duration::from_secs(60);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// A leader that answers slower than this is looked for elsewhere.
+/// If the leader takes longer than this, another controller is tried.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_millis(1200);
-/// The controller answers a watch after 30 s at the latest.
+/// The controller answers a long poll within 30 s.
 const WATCH_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// A report is sent again after this time though nothing has changed. The leader writes only news into the log.
+/// An unchanged report is resent at this interval. The leader only writes changes to the log.
 const REPORT_AGAIN: Duration = Duration::from_secs(15);
 
-/// Makes a client of one controller, with the node's present certificate.
+/// Creates a client for one controller, with the node's current certificate.
 pub type Connect = Arc<dyn Fn(SocketAddr) -> Result<Client, ClientError> + Send + Sync>;
 
-/// Takes the controllers' addresses whenever a controller names them, to be kept for the next start.
+/// Receives the controllers' addresses whenever a controller sends them, to save for the next start.
 pub type KeepControllers = Arc<dyn Fn(&[SocketAddr]) + Send + Sync>;
 
-/// Called when another host speaks for this node, with what the leader says of it: this daemon must not go on.
+/// Called with the leader's explanation when another host has taken over this node's identity. This daemon must stop.
 pub type GiveWay = Arc<dyn Fn(String) + Send + Sync>;
 
-/// Another host that speaks with this one's identity, and is refused.
+/// A rejected clone: another host that uses this host's identity.
 #[derive(Debug, Clone, Default)]
 pub struct Twin(Arc<Mutex<Option<SocketAddr>>>);
 
 impl Twin {
-    /// Where it is, if there is one.
+    /// The clone's address, if there is one.
     #[must_use]
     pub fn get(&self) -> Option<SocketAddr> {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The leader's last word.
+    /// Stores the leader's latest information.
     pub fn set(&self, address: Option<SocketAddr>) {
         let before = std::mem::replace(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), address);
         if let (None, Some(address)) = (before, address) {
-            tracing::warn!(%address, "another host has a copy of this one's disk, and is refused");
+            tracing::warn!(%address, "another host has a copy of this host's disk and is being rejected");
         }
     }
 }
 
-/// What a session needs.
+/// The configuration of a session.
 pub struct SessionConfig {
-    /// Who this is.
     pub node: NodeId,
-    /// Where its `stackd` listens.
+    /// The address that its `stackd` listens on.
     pub address: SocketAddr,
-    /// What it says of itself.
+    /// The description that it registers with.
     pub description: NodeDescription,
-    /// Where controllers were last known.
+    /// The last known controller addresses.
     pub controllers: Vec<SocketAddr>,
-    /// How to reach one.
     pub connect: Connect,
-    /// Where news of them goes.
+    /// Receives updated controller addresses.
     pub keep_controllers: KeepControllers,
-    /// Which start of the daemon this is.
+    /// The incarnation of this daemon.
     pub life: Life,
-    /// For when another host speaks for this node.
+    /// Called when another host takes over this node's identity.
     pub give_way: GiveWay,
-    /// Where it is kept that another host was refused.
+    /// Records a rejected clone.
     pub twin: Twin,
 }
 
@@ -118,20 +116,20 @@ pub struct Session {
     keys: KeyRing,
     metrics: AgentMetrics,
     guests: Guests,
-    /// False while the cluster refuses this host: only one loop asks then.
+    /// False while the cluster rejects this host. Only one loop sends requests then.
     admitted: watch::Sender<bool>,
-    /// When a leader first took this start of the daemon for the node.
+    /// When a leader first accepted this incarnation.
     known_since: OnceLock<Instant>,
-    /// When a leader of an older version was met.
+    /// When a leader of an older version was last seen.
     older_leader: Mutex<Option<Instant>>,
-    /// The node's place among the controllers, by the last heartbeat.
+    /// The node's controller role, as of the last heartbeat.
     seat: watch::Sender<Option<Seat>>,
 }
 
 impl Session {
-    /// A session that has not begun.
+    /// Creates a session without starting it.
     #[must_use]
-    #[expect(clippy::too_many_arguments, reason = "the parts of one host, each needed once")]
+    #[expect(clippy::too_many_arguments, reason = "the host's components, each needed once")]
     pub fn new(
         config: SessionConfig,
         ledger: SharedLedger,
@@ -167,7 +165,7 @@ impl Session {
     /// Asks the cluster to remove this host.
     ///
     /// # Errors
-    /// It refuses, or no leader answers.
+    /// Fails if the cluster rejects the request or no leader responds.
     pub async fn leave(&self, force: bool) -> Result<(), ClientError> {
         let request = LeavingRequest { node: self.config.node, force };
         let left: Result<serde::de::IgnoredAny, _> =
@@ -175,28 +173,28 @@ impl Session {
         left.map(|_| ())
     }
 
-    /// Waits until the leader names another seat than this one.
+    /// Waits until the leader assigns a role other than `own`.
     pub async fn other_seat(&self, own: Seat) {
         // The sender lives as long as the session.
         let _ = self.seat.subscribe().wait_for(|seat| seat.is_some_and(|seat| seat != own)).await;
     }
 
-    /// Asks for a certificate for the role that the cluster gives this host.
+    /// Requests a certificate for the role that the cluster assigns to this host.
     ///
     /// # Errors
-    /// Its former controller is still needed, or no leader answers.
+    /// Fails if its controller is still needed or no leader responds.
     pub async fn ask_for_role(&self, certificate_request: String) -> Result<RoleResponse, ClientError> {
         let request = RoleRequest { node: self.config.node, certificate_request };
         self.call(routes::NODE_ROLE, None::<&()>, Some(&request), CALL_TIMEOUT).await
     }
 
-    /// Lets the agent end all tasks and networks of this host. Assignments that come later have no effect.
+    /// Makes the agent remove all of this host's tasks and networks. Later assignments are ignored.
     pub async fn give_up_tasks(&self) {
         let mut nothing = self.ledger.change(|ledger| ledger.assignment().clone()).await;
         nothing.generation = u64::MAX;
         nothing.tasks.clear();
         nothing.networks.clear();
-        // One that is the newest is accepted.
+        // Cannot fail: it has the highest generation.
         let _ = self.ledger.change(move |ledger| ledger.accept(nothing)).await;
         self.networks.assign(&BTreeMap::new());
         self.wake.notify_one();
@@ -244,7 +242,7 @@ impl Session {
                     let every = Duration::from_millis(response.heartbeat_milliseconds.clamp(50, 60_000));
                     tokio::select! {
                         () = self.beat(every, request.life.is_none()) => {}
-                        // What the host says of itself has changed.
+                        // The host's description has changed.
                         _ = keys.changed() => {}
                     }
                 }
@@ -256,7 +254,7 @@ impl Session {
                         }
                         self.admitted.send_replace(false);
                         if told.is_none_or(|told| told.elapsed() >= LONGEST_REFUSAL) {
-                            tracing::warn!(reason, "the cluster refuses this host; its tasks continue");
+                            tracing::warn!(reason, "the cluster rejects this host; its tasks keep running");
                             told = Some(Instant::now());
                         }
                         pause.wait_at_most(LONGEST_REFUSAL).await;
@@ -270,7 +268,7 @@ impl Session {
         }
     }
 
-    /// Which start of the daemon speaks, for a leader that understands it.
+    /// This daemon's incarnation, unless the leader is too old to understand it.
     fn life(&self) -> Option<Life> {
         let older = *self.older_leader.lock().unwrap_or_else(PoisonError::into_inner);
         if older.is_some_and(|met| met.elapsed() < OLDER_LEADER) {
@@ -280,7 +278,7 @@ impl Session {
         Some(Life { known_for: u64::try_from(known_for).unwrap_or(u64::MAX), ..self.config.life.clone() })
     }
 
-    /// An older leader refuses what it does not know. It is asked again at once, without it.
+    /// An older leader rejects unknown fields. The request is then retried immediately without the incarnation.
     fn is_of_older_leader(&self, error: &ClientError) -> bool {
         let is_older = error.refused().is_some_and(|body| body.code == ErrorCode::BadRequest);
         if is_older {
@@ -289,14 +287,15 @@ impl Session {
         is_older
     }
 
-    /// Waits for the admission of this host. Only a host that the cluster refuses has to wait.
+    /// Waits until this host is admitted. Only blocks while the cluster rejects it.
     async fn until_admitted(&self) {
         // The sender lives as long as the session.
         let _ = self.admitted.subscribe().wait_for(|admitted| *admitted).await;
     }
 
-    /// Heartbeats until one fails for good. Then the node registers again with the present leader. `with_older`: it registered with a
-    /// leader of an earlier release, which did not store the whole description. A newer leader gets it again.
+    /// Sends heartbeats until one fails permanently; the node then registers again with the current leader.
+    /// `with_older` means that it registered with an older leader, which did not store the full description, so a newer
+    /// leader gets it again.
     async fn beat(&self, every: Duration, with_older: bool) {
         let mut interval = tokio::time::interval(every);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -310,7 +309,7 @@ impl Session {
             match answer {
                 Ok(response) => {
                     if failures >= TOLD_FAILURES {
-                        tracing::info!("the leader answers again");
+                        tracing::info!("the leader is responding again");
                     }
                     failures = 0;
                     pause = FIRST_PAUSE;
@@ -331,9 +330,9 @@ impl Session {
                         return;
                     }
                     if failures == TOLD_FAILURES {
-                        tracing::warn!(%error, "no controller accepts this node's heartbeats; its tasks continue");
+                        tracing::warn!(%error, "no controller accepts this node's heartbeats; its tasks keep running");
                     }
-                    // The next beat goes to another controller sooner than at the next tick.
+                    // Try another controller before the next regular tick.
                     interval.reset_after(pause.min(every));
                     pause = (pause * 2).min(every);
                 }
@@ -346,7 +345,7 @@ impl Session {
         let mut after = None;
         loop {
             self.until_admitted().await;
-            // The first question asks for whatever there is, so that contact is made even if nothing is new.
+            // The first request asks for any generation, so that contact is made even if nothing changed.
             let query = AssignmentQuery { node: self.config.node, after: after.unwrap_or(0) };
             let answer: Result<AssignmentResponse, _> =
                 self.call(routes::NODE_ASSIGNMENT, Some(&query), None::<&()>, WATCH_TIMEOUT).await;
@@ -360,7 +359,7 @@ impl Session {
             };
             if answer.reconcile {
                 if let Err(error) = self.reconcile().await {
-                    tracing::warn!(%error, "the restored cluster does not take the state of this host; its tasks continue");
+                    tracing::warn!(%error, "the restored cluster did not accept this host's state; its tasks keep running");
                     pause.wait().await;
                 }
                 continue;
@@ -376,7 +375,7 @@ impl Session {
             let files = self.files.clone();
             let accept = move |ledger: &mut Ledger| {
                 let accepted = ledger.accept(assignment);
-                // Before anybody can look at the ledger and miss them.
+                // Store the file contents before any reader of the ledger can miss them.
                 if accepted.is_ok() {
                     files.hear(ledger.assignment(), contents);
                 }
@@ -389,12 +388,13 @@ impl Session {
                     self.networks.assign(&networks);
                     self.contact.made();
                     if is_news {
-                        tracing::debug!(generation, "a new assignment");
+                        tracing::debug!(generation, "received a new assignment");
                     }
                     self.wake.notify_one();
                 }
                 Err(error @ LedgerError::Stale { .. }) => {
-                    // A controller that lags behind, or leads others after a recovery without it. Another one may know more.
+                    // This controller is lagging, or leads a group that a recovery has superseded. Another may be more
+                    // current.
                     tracing::warn!(%error);
                     pause.wait().await;
                     self.turn_to_next();
@@ -407,12 +407,12 @@ impl Session {
         }
     }
 
-    /// Tells a restored cluster what this host runs and has.
+    /// Reports this host's tasks and volumes to a restored cluster.
     async fn reconcile(&self) -> Result<(), ClientError> {
         let mut assignment = self.ledger.lock().await.assignment().clone();
         assignment.registry_credentials.clear();
         if assignment.generation == 0 {
-            // Without an assignment the agent makes no report before it has heard a controller.
+            // Without an assignment, the agent only reports once it has reached a controller.
             self.contact.made();
             self.wake.notify_one();
         }
@@ -431,11 +431,11 @@ impl Session {
         Ok(())
     }
 
-    /// Who is on the host's networks. Each question says what of the last answer is in force, so that tasks that end can
-    /// wait for it.
+    /// Watches the members of the host's networks. Each request acknowledges the applied revision, so that stopping
+    /// tasks can wait for it.
     async fn watch_networks(&self) {
         let mut pause = Pause::default();
-        // The first question asks for everything: what is known from an earlier life has no revision to acknowledge.
+        // The first request asks for everything, since state loaded from a previous run has no revision to acknowledge.
         let mut known = BTreeMap::new();
         let mut in_force = self.networks.in_force();
         loop {
@@ -444,7 +444,8 @@ impl Session {
             let request = NetworksRequest { node: self.config.node, known: known.clone(), applied };
             let answer: Result<NetworksResponse, _> = tokio::select! {
                 answer = self.call(routes::NODE_NETWORKS, None::<&()>, Some(&request), WATCH_TIMEOUT) => answer,
-                // Acknowledge a slow change at once: a task that is to end waits for it, and the next news may be far off.
+                // Acknowledge a slow change immediately: a stopping task waits for it, and the next update may be far
+                // off.
                 _ = in_force.wait_for(|state| state.revision > applied) => continue,
             };
             let news = match answer {
@@ -467,8 +468,8 @@ impl Session {
         }
     }
 
-    /// Which containers outside of stacks are on networks between hosts: said whenever it changes, and again from time to
-    /// time, so that a word that got lost or came late does no harm for long.
+    /// Declares the standalone containers on overlay networks, on every change and periodically, so that a lost or late
+    /// request is soon corrected.
     async fn declare_guests(&self) {
         let life = rand::random();
         let mut wanted = self.guests.watch();
@@ -487,7 +488,7 @@ impl Session {
                         self.guests.hear(now.sequence, answer.guests);
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "the guests cannot be declared");
+                        tracing::debug!(%error, "could not declare the standalone containers");
                         self.guests.fail(stack_api::error::full_text(&error));
                         pause.wait().await;
                         wanted.mark_changed();
@@ -500,10 +501,7 @@ impl Session {
         }
     }
 
-    /// The networks between hosts, as the leader has them.
-    ///
-    /// # Errors
-    /// The leader cannot be asked.
+    /// Lists the cluster's overlay networks from the leader.
     pub async fn all_networks(&self) -> Result<Vec<NetworkView>, ClientError> {
         let query = AllNetworksQuery { node: self.config.node };
         self.call(routes::NODE_ALL_NETWORKS, Some(&query), None::<&()>, CALL_TIMEOUT).await
@@ -527,44 +525,44 @@ impl Session {
                         self.metrics.reported();
                     }
                     Err(error) => {
-                        tracing::debug!(%error, "cannot report");
+                        tracing::debug!(%error, "cannot send the report");
                         pause.wait().await;
                         reports.mark_changed();
                     }
                 }
             }
-            // What was said last is said again from time to time: a report that came late and overtook it, or a controller
-            // that was restored from a backup, would otherwise have the last word.
+            // Resend the last report periodically. Otherwise a delayed older report, or a controller restored from a
+            // backup, could leave stale state.
             if let Ok(Err(_closed)) = tokio::time::timeout(REPORT_AGAIN, reports.changed()).await {
                 return;
             }
         }
     }
 
-    /// Asks the leader where to get an image, and which host may have it.
+    /// Asks the leader where to fetch an image, and which hosts may fetch it.
     ///
     /// # Errors
-    /// When no leader answers, or it does not know the question.
+    /// Fails if no leader responds or it does not support the request.
     pub async fn ask_about_images(&self, question: ImagesQuestion) -> Result<ImagesAnswer, ClientError> {
         let request = ImagesRequest { node: self.config.node, question };
         self.call(routes::NODE_IMAGE_SOURCES, None::<&()>, Some(&request), CALL_TIMEOUT).await
     }
 
-    /// The images of the cluster that this host keeps, if they differ from the generation `known`. `present` are those that are
-    /// whole.
+    /// The cluster images that this host should keep, if they changed since generation `known`. `present` lists the
+    /// complete ones.
     ///
     /// # Errors
-    /// When no leader answers, or it does not know the question.
+    /// Fails if no leader responds or it does not support the request.
     pub async fn copies(&self, known: u64, present: BTreeSet<Digest>) -> Result<Option<CopiesNews>, ClientError> {
         let request = CopiesRequest { node: self.config.node, known, present };
         let answer: CopiesResponse = self.call(routes::NODE_COPIES, None::<&()>, Some(&request), WATCH_TIMEOUT).await?;
         Ok(answer.news)
     }
 
-    /// Asks the leader about names and tags of the cluster's images.
+    /// Queries the leader about the names and tags of the cluster's images.
     ///
     /// # Errors
-    /// When no leader answers, it refuses, or it does not know the question.
+    /// Fails if no leader responds, or it rejects or does not support the request.
     pub async fn ask_registry(&self, question: RegistryQuestion) -> Result<RegistryAnswer, ClientError> {
         let request = RegistryRequest { node: self.config.node, question };
         self.call(routes::NODE_REGISTRY, None::<&()>, Some(&request), WATCH_TIMEOUT).await
@@ -582,7 +580,7 @@ impl Session {
         }
     }
 
-    /// Calls whoever is believed to lead; follows one hint; on any other failure turns to the next controller.
+    /// Calls the presumed leader and follows one redirect. On any other failure, moves on to the next controller.
     async fn call<Q, B, A>(
         &self,
         route: Route,
@@ -636,7 +634,7 @@ impl Session {
         Ok((address, client))
     }
 
-    /// Away from the controller that is asked now.
+    /// Switches from the current controller to the next.
     fn turn_to_next(&self) {
         let current =
             self.known.lock().unwrap_or_else(PoisonError::into_inner).current.as_ref().map(|(address, _)| *address);
@@ -645,7 +643,7 @@ impl Session {
         }
     }
 
-    /// Away from a controller that did not serve, to the one that it named or to the next.
+    /// Switches from a controller that failed to the one that it named, or to the next.
     fn turn_from(&self, address: SocketAddr, hint: Option<SocketAddr>) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.current.as_ref().is_some_and(|(current, _)| *current != address) {
@@ -663,13 +661,13 @@ impl Session {
     }
 }
 
-/// Why the cluster does not take this host for a member, if that is what it says.
+/// The reason, if the error means that the cluster does not accept this host as a member.
 fn refusal(error: &ClientError) -> Option<&str> {
     let body = error.refused()?;
     matches!(body.code, ErrorCode::Forbidden | ErrorCode::Conflict).then_some(body.message.as_str())
 }
 
-/// A pause that grows with every failure in a row.
+/// Backoff that grows with each consecutive failure.
 #[derive(Default)]
 struct Pause(Option<Duration>);
 

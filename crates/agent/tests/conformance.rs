@@ -1,4 +1,4 @@
-//! The fake host does what the agent relies on, as every host must.
+//! Runs the host conformance test against the fake host.
 
 use std::sync::LazyLock;
 

@@ -1,4 +1,4 @@
-//! The real engine does what the agent relies on, as every host must.
+//! Runs the host conformance test against the real engine.
 
 #![allow(clippy::expect_used, reason = "a test that cannot go on fails")]
 
@@ -18,7 +18,7 @@ use stack_testkit::namespaced::programs;
 use stack_testkit::root::busybox_tar;
 use stack_testkit::specs::service;
 
-/// The control groups of the test, which go with the value.
+/// The test's cgroups, removed on drop.
 struct Groups(String);
 
 impl Drop for Groups {
@@ -27,14 +27,14 @@ impl Drop for Groups {
     }
 }
 
-/// Removes the directories of that name below another one, and everything in them.
+/// Recursively removes all directories with this name under `directory`.
 fn remove_groups(directory: &Path, name: &str, is_inside: bool) {
     for entry in std::fs::read_dir(directory).into_iter().flatten().filter_map(Result::ok) {
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
             let is_ours = is_inside || entry.file_name() == *name;
             remove_groups(&entry.path(), name, is_ours);
             if is_ours {
-                // What a failed test left running keeps its group, as it should be seen.
+                // A process leaked by a failed test keeps its cgroup, so that the leak is visible.
                 let _ = std::fs::remove_dir(entry.path());
             }
         }
@@ -51,7 +51,7 @@ fn workload(digest: &Digest) -> Workload {
         serves: run("trap 'exit 0' TERM; while :; do sleep 0.1; done"),
         ends: run("exit 7"),
         ends_with: 7,
-        // Nobody listens there.
+        // Nothing listens there.
         missing: task_spec(service("127.0.0.1:1/nobody/has-it")),
         crash: |_task| {},
     }
@@ -110,7 +110,7 @@ fn the_engine_conforms() {
     let test = std::thread::scope(|scope| {
         scope
             .spawn(|| {
-                // What the engine does to the network it does where nobody else is.
+                // Run the engine in a private network namespace.
                 nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("root");
                 let runtime = tokio::runtime::Builder::new_multi_thread()
                     .enable_all()
@@ -130,6 +130,6 @@ fn the_engine_conforms() {
 }
 
 #[test]
-fn a_stack_file_may_name_the_log_drivers_that_hosts_have() {
+fn stack_files_accept_the_log_drivers_that_hosts_support() {
     assert_eq!(stack_stackfile::LOG_DRIVERS, stack_engine::logs::DRIVERS);
 }

@@ -1,4 +1,4 @@
-//! What the agent promises, one example each.
+//! The agent's guarantees, with one example each.
 
 use stack_model::spec::{RestartCondition, RestartPolicy};
 use stack_model::{Health, Milliseconds, Phase};
@@ -23,7 +23,7 @@ fn running(spec: Service) -> LoneAgent {
 }
 
 #[test]
-fn a_task_is_pulled_made_and_started() {
+fn task_is_pulled_created_and_started() {
     let mut agent = LoneAgent::default();
     agent.assign(1, web());
     assert_eq!(agent.settle(), ["pull 1", "create 1", "start 1"]);
@@ -33,10 +33,10 @@ fn a_task_is_pulled_made_and_started() {
 }
 
 #[test]
-fn a_task_serves_when_what_runs_after_its_start_has_ended() {
+fn task_serves_after_its_post_start_commands_finish() {
     let mut agent = running(web().post_start(&["warm-up"]));
     assert!(agent.says(1).ready);
-    // The agent was away before it had ended: it runs again, and nobody is sent to the task until then.
+    // The agent restarted before the commands finished. They run again, and the task gets no traffic until then.
     let memory = agent.memory.tasks.entry(task(1)).or_default();
     memory.post_started = false;
     let begun = agent.turn();
@@ -57,7 +57,7 @@ fn a_task_with_a_health_check_is_ready_when_it_is_healthy() {
 }
 
 #[test]
-fn the_first_restart_is_at_once_and_the_next_ones_wait_longer_and_longer() {
+fn first_restart_is_immediate_and_later_ones_back_off() {
     let mut agent = running(web());
     let mut pauses = Vec::new();
     for _ in 0..6 {
@@ -73,7 +73,7 @@ fn the_first_restart_is_at_once_and_the_next_ones_wait_longer_and_longer() {
 }
 
 #[test]
-fn a_container_that_ran_steadily_is_started_again_at_once() {
+fn container_is_restarted_immediately_after_a_long_run() {
     let mut agent = running(web());
     for _ in 0..4 {
         agent.end(1, 1);
@@ -87,7 +87,7 @@ fn a_container_that_ran_steadily_is_started_again_at_once() {
 }
 
 #[test]
-fn a_restart_delay_of_the_spec_is_kept() {
+fn configured_restart_delay_is_respected() {
     let mut agent =
         running(web().restart(RestartPolicy { delay: Some(Milliseconds(700)), ..policy(RestartCondition::Any) }));
     agent.end(1, 1);
@@ -97,7 +97,7 @@ fn a_restart_delay_of_the_spec_is_kept() {
 }
 
 #[test]
-fn a_policy_of_never_lets_every_end_stand() {
+fn policy_never_does_not_restart() {
     for (code, phase) in [(0, Phase::Complete), (3, Phase::Failed)] {
         let mut agent = running(web().restart(policy(RestartCondition::None)));
         agent.end(1, code);
@@ -108,7 +108,7 @@ fn a_policy_of_never_lets_every_end_stand() {
 }
 
 #[test]
-fn a_policy_of_on_failure_lets_success_stand() {
+fn policy_on_failure_does_not_restart_after_success() {
     let mut agent = running(web().restart(policy(RestartCondition::OnFailure)));
     agent.end(1, 1);
     assert_eq!(agent.settle(), ["start 1"]);
@@ -150,7 +150,7 @@ fn attempts_are_counted_in_their_window() {
 }
 
 #[test]
-fn an_unhealthy_container_is_stopped_and_started_again() {
+fn unhealthy_container_is_stopped_and_restarted() {
     let mut agent = running(web().healthcheck().restart(policy(RestartCondition::OnFailure)));
     agent.verdict(1, Health::Unhealthy);
     assert_eq!(agent.settle(), ["stop 1", "start 1"]);
@@ -165,7 +165,7 @@ fn an_unhealthy_container_is_stopped_and_started_again() {
 }
 
 #[test]
-fn a_container_that_vanished_is_made_again() {
+fn vanished_container_is_recreated() {
     let mut agent = running(web());
     agent.host = Default::default();
     agent.settle();
@@ -173,21 +173,21 @@ fn a_container_that_vanished_is_made_again() {
 }
 
 #[test]
-fn after_a_boot_nothing_is_started_before_a_controller_was_heard() {
+fn nothing_starts_after_a_boot_until_a_controller_responds() {
     let mut agent = running(web());
     agent.host.lose_power(agent.now);
     agent.restart();
     agent.start_not_before = Some(agent.now + Milliseconds(5_000));
     assert_eq!(agent.settle(), [""; 0]);
     assert_eq!(agent.sleeps(), Some(5_000));
-    // The controller says that the task is somewhere else by now.
+    // The controller reports that the task has moved elsewhere.
     agent.start_not_before = None;
     agent.drop_task(1);
     assert_eq!(agent.settle(), ["remove 1"]);
 }
 
 #[test]
-fn without_any_controller_the_host_starts_what_it_had_after_a_while() {
+fn host_starts_its_stored_tasks_after_a_while_without_a_controller() {
     let mut agent = running(web());
     agent.host.lose_power(agent.now);
     agent.restart();
@@ -198,7 +198,7 @@ fn without_any_controller_the_host_starts_what_it_had_after_a_while() {
 }
 
 #[test]
-fn what_is_no_longer_assigned_ends_before_anything_begins() {
+fn unassigned_tasks_stop_before_new_ones_start() {
     let mut agent = running(web());
     agent.drop_task(1);
     agent.assign(2, web());
@@ -207,7 +207,7 @@ fn what_is_no_longer_assigned_ends_before_anything_begins() {
 }
 
 #[test]
-fn a_stopped_task_keeps_what_it_left_until_it_leaves_the_assignment() {
+fn stopped_task_keeps_its_container_until_it_is_unassigned() {
     let mut agent = running(web());
     agent.stop(1);
     assert_eq!(agent.settle(), ["stop 1"]);
@@ -218,13 +218,13 @@ fn a_stopped_task_keeps_what_it_left_until_it_leaves_the_assignment() {
 }
 
 #[test]
-fn a_task_waits_for_a_port_until_the_one_that_leaves_has_ended() {
+fn task_waits_for_a_port_until_its_previous_owner_has_stopped() {
     let mut agent = LoneAgent::default();
     agent.assign(1, web().publish_on_host(80, 8080));
     agent.settle();
     agent.stop(1);
     agent.assign(2, web().publish_on_host(80, 8080));
-    // Both happen in one pass each, so the stop has ended when the start is planned.
+    // Each takes one pass, so the stop has finished when the start is planned.
     let done = agent.settle();
     let at = |step: &str| done.iter().position(|done| done == step);
     assert!(at("stop 1") < at("start 2"), "{done:?}");
@@ -257,7 +257,7 @@ fn a_task_of_another_service_waits_for_a_shared_port() {
 }
 
 #[test]
-fn what_cannot_run_here_is_rejected_and_not_tried_again() {
+fn permanent_failure_is_rejected_and_not_retried() {
     let mut agent = LoneAgent::default();
     agent.assign(1, web().command(&["reject"]));
     agent.settle();
@@ -269,7 +269,7 @@ fn what_cannot_run_here_is_rejected_and_not_tried_again() {
 }
 
 #[test]
-fn what_may_heal_is_tried_again_with_growing_pauses_and_says_so() {
+fn transient_failure_is_retried_with_backoff_and_reported() {
     let mut agent = LoneAgent::default();
     agent.host.trouble = Trouble { registry_is_down: true, ..Trouble::default() };
     agent.assign(1, web());
@@ -289,7 +289,7 @@ fn what_may_heal_is_tried_again_with_growing_pauses_and_says_so() {
 }
 
 #[test]
-fn a_report_says_the_same_as_long_as_nothing_happens() {
+fn report_is_stable_while_nothing_happens() {
     let mut agent = LoneAgent::default();
     agent.assign(1, web().command(&["unpullable"]));
     agent.settle();

@@ -1,4 +1,4 @@
-//! What holds of the agent whatever happens: [`LoneAgent::turn`] checks the rules of a pass each time.
+//! Properties of the agent under any events. [`LoneAgent::turn`] checks the invariants of each pass.
 
 use proptest::prelude::*;
 use stack_model::Health;
@@ -54,9 +54,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
     #[test]
-    fn the_agent_comes_to_rest_with_what_it_was_told(happenings in proptest::collection::vec(happening(), 0..60)) {
+    fn agent_converges_to_its_assignment(happenings in proptest::collection::vec(happening(), 0..60)) {
         let mut agent = LoneAgent::default();
-        // A task's id is never used again, and what was asked to end never runs again.
+        // Task ids are never reused, and a stopped task never runs again.
         let mut given = std::collections::BTreeMap::new();
         for happening in happenings {
             match happening {
@@ -88,7 +88,7 @@ proptest! {
         let mut rests = false;
         for _ in 0..100 {
             agent.settle();
-            // Two tasks that want one port of the host try for ever: the planner never gives them to one host.
+            // Two tasks that need the same host port retry forever. The planner never assigns them to one host.
             match agent.sleeps() {
                 Some(pause) => agent.pass_time(pause),
                 None => { rests = true; break; }

@@ -1,4 +1,4 @@
-//! A bucket of S3, or of a server that speaks the same protocol.
+//! Client for an S3 or S3-compatible bucket.
 
 mod download;
 
@@ -14,41 +14,41 @@ use rusty_s3::actions::{CreateMultipartUpload, ListObjectsV2};
 use rusty_s3::{Credentials, S3Action, UrlStyle};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// The server accepts a signed URL for this time. Each attempt is signed anew.
+/// Lifetime of a presigned URL. Each attempt is signed again.
 const SIGNED: Duration = Duration::from_secs(3600);
 /// S3 requires at least 5 MiB.
 const MIN_PART_BYTES: u64 = 8 << 20;
 const MAX_PARTS: u64 = 10_000;
-/// The pauses between them add up to 31.5 s.
+/// The backoffs between attempts total 31.5 s.
 const ATTEMPTS: u32 = 7;
 const FIRST_BACKOFF: Duration = Duration::from_millis(500);
-/// Of a request without a body. A body adds the time to send it at [`MIN_BYTES_PER_SECOND`].
+/// Timeout for a request without a body. A body adds the time needed to send it at [`MIN_BYTES_PER_SECOND`].
 const TIMEOUT: Duration = Duration::from_secs(30);
 const MIN_BYTES_PER_SECOND: u64 = 32 << 10;
-/// Amazon may take minutes to join the parts.
+/// Amazon may take minutes to assemble the parts.
 const COMPLETION_TIMEOUT: Duration = Duration::from_secs(900);
-/// A deploy waits for it.
+/// Kept short, because a deploy waits for the check.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const CONTENT_MD5: &str = "content-md5";
 
-/// Where a bucket is.
+/// The location of a bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
     /// `s3://BUCKET/PREFIX`.
     pub url: String,
-    /// Another server than that of Amazon.
+    /// A custom endpoint, for providers other than Amazon.
     pub endpoint: Option<String>,
-    /// `us-east-1` unless said otherwise.
+    /// Defaults to `us-east-1`.
     pub region: Option<String>,
 }
 
-/// A bucket, with the key for it.
+/// A bucket and its credentials.
 #[derive(Clone)]
 pub struct Bucket {
     client: reqwest::Client,
     bucket: rusty_s3::Bucket,
     credentials: Credentials,
-    /// Before every name.
+    /// Prepended to every object name.
     prefix: String,
     timeout: Duration,
     first_backoff: Duration,
@@ -56,14 +56,14 @@ pub struct Bucket {
 }
 
 struct Request<'a> {
-    /// As a verb, for errors.
+    /// The operation, as a verb for error messages.
     action: &'static str,
     method: Method,
     sign: &'a (dyn Fn() -> Url + Sync),
     body: Bytes,
     /// The Content-MD5 header, if the signature covers one.
     checksum: Option<&'a str>,
-    /// Its response has the status 200 before the result is known.
+    /// A completion request returns status 200 before its result is known.
     is_completion: bool,
 }
 
@@ -84,54 +84,43 @@ impl std::fmt::Debug for Bucket {
     }
 }
 
-/// Why a bucket cannot be used. Addresses with signatures are not in it.
+/// A bucket error. Messages never include presigned URLs.
 #[derive(Debug, thiserror::Error)]
 pub enum BucketError {
-    /// The address.
-    #[error("`{url}` is no bucket: {reason}")]
-    Address {
-        /// As written.
-        url: String,
-        /// The reason.
-        reason: String,
-    },
-    /// The key.
-    #[error("the secret for the bucket is no `ACCESS_KEY:SECRET_KEY`")]
+    #[error("`{url}` is not a valid bucket URL: {reason}")]
+    Address { url: String, reason: String },
+    #[error("the bucket secret is not of the form `ACCESS_KEY:SECRET_KEY`")]
     Key,
-    /// The server refused.
-    #[error("the bucket refuses to {action}: {status}{reason}")]
+    #[error("the bucket rejected the request to {action}: {status}{reason}")]
     Refused {
-        /// The attempt, as a verb.
+        /// The operation, as a verb for error messages.
         action: &'static str,
-        /// The answer.
         status: StatusCode,
-        /// What the server says.
+        /// The server's error message.
         reason: String,
     },
-    /// The server was not reached, or its answer broke off.
+    /// The server was unreachable or the response was interrupted.
     #[error("cannot {action} in the bucket")]
     Transport {
-        /// The attempt, as a verb.
+        /// The operation, as a verb for error messages.
         action: &'static str,
-        /// The cause.
         source: reqwest::Error,
     },
-    /// The server sent nothing for too long.
+    /// The server was idle for too long.
     #[error("cannot {action} in the bucket: timeout")]
     Timeout {
-        /// The attempt, as a verb.
+        /// The operation, as a verb for error messages.
         action: &'static str,
     },
-    /// The server answered something else.
-    #[error("the answer of the bucket is not understood")]
+    #[error("unexpected response from the bucket")]
     Answer,
-    /// What is written could not be read.
-    #[error("the backup broke off")]
+    /// Reading the backup's content failed.
+    #[error("the backup was interrupted")]
     Content(#[from] io::Error),
 }
 
 impl BucketError {
-    /// Whether the key lacks the permission.
+    /// Whether the credentials lack the required permission.
     #[must_use]
     pub fn is_access_denied(&self) -> bool {
         matches!(self, Self::Refused { status: StatusCode::FORBIDDEN, reason, .. } if reason.contains("AccessDenied"))
@@ -143,7 +132,7 @@ impl BucketError {
             Self::Refused { status, reason, .. } => {
                 status.is_server_error()
                     || matches!(*status, StatusCode::OK | StatusCode::REQUEST_TIMEOUT | StatusCode::TOO_MANY_REQUESTS)
-                    // Amazon reports an idle connection and a body damaged in transit with the status 400.
+                    // Amazon reports an idle connection and a body corrupted in transit with status 400.
                     || reason.starts_with(" RequestTimeout")
                     || reason.starts_with(" BadDigest")
             }
@@ -152,7 +141,7 @@ impl BucketError {
     }
 }
 
-/// The bucket and the prefix of `s3://BUCKET/PREFIX`.
+/// Splits `s3://BUCKET/PREFIX` into bucket and prefix.
 ///
 /// # Errors
 /// See [`BucketError::Address`].
@@ -163,7 +152,7 @@ pub fn parts(url: &str) -> Result<(&str, &str), BucketError> {
     if bucket.is_empty() { Err(wrong()) } else { Ok((bucket, prefix.trim_matches('/'))) }
 }
 
-/// The reason in an answer of S3, which is a document of XML.
+/// Extracts the reason from an S3 XML error response.
 fn reason(text: &str) -> String {
     let part = |tag: &str| {
         let (_, rest) = text.split_once(&format!("<{tag}>"))?;
@@ -177,12 +166,12 @@ fn reason(text: &str) -> String {
 }
 
 impl Bucket {
-    /// A bucket. `key`: `ACCESS_KEY:SECRET_KEY`.
+    /// Creates a client. `key` is `ACCESS_KEY:SECRET_KEY`.
     ///
     /// # Errors
-    /// The address or the key cannot be used.
+    /// Fails if the address or the key is invalid.
     pub fn new(address: &Address, key: &str) -> Result<Self, BucketError> {
-        // The first one in the process counts; all are the same.
+        // An error means that the same provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let client = reqwest::Client::builder().user_agent(concat!("stack/", env!("CARGO_PKG_VERSION"))).build();
         let client = client.map_err(|source| BucketError::Transport { action: "look for backups", source })?;
@@ -191,7 +180,7 @@ impl Bucket {
         let region = address.region.clone().unwrap_or_else(|| "us-east-1".to_owned());
         let (endpoint, style) = match &address.endpoint {
             Some(endpoint) => (endpoint.clone(), UrlStyle::Path),
-            // Names with dots do not fit the certificate.
+            // Bucket names with dots do not match the wildcard certificate.
             None if name.contains('.') => (format!("https://s3.{region}.amazonaws.com"), UrlStyle::Path),
             None => (format!("https://s3.{region}.amazonaws.com"), UrlStyle::VirtualHost),
         };
@@ -223,13 +212,13 @@ impl Bucket {
 
     async fn send_once(&self, request: &Request<'_>) -> Result<Response, BucketError> {
         let Request { action, method, sign, body, checksum, is_completion } = request;
-        // The URL has a signature.
+        // Strip the URL, which contains a signature.
         let transport = |error: reqwest::Error| BucketError::Transport { action, source: error.without_url() };
         let transfer = Duration::from_secs(body.len() as u64 / MIN_BYTES_PER_SECOND);
         let timeout = if *is_completion { COMPLETION_TIMEOUT } else { self.timeout + transfer };
         let mut builder = self.client.request(method.clone(), sign()).timeout(timeout).body(body.clone());
         if matches!(*method, Method::POST | Method::PUT) {
-            // Google requires it for an empty body too.
+            // Google requires Content-Length even for an empty body.
             builder = builder.header(CONTENT_LENGTH, body.len());
         }
         if let Some(checksum) = checksum {
@@ -245,14 +234,15 @@ impl Bucket {
         Ok(Response { etag, text })
     }
 
-    /// Whether the server knows the bucket and the key. It writes nothing: a bucket with Object Lock would keep it.
+    /// Checks that the bucket exists and the key is valid. Writes nothing, because a bucket with Object Lock would
+    /// retain it.
     pub(crate) async fn check(&self) -> Result<(), BucketError> {
         let mut action = self.bucket.list_objects_v2(Some(&self.credentials));
         action.with_prefix(self.prefix.clone());
         action.with_max_keys(1);
         let sign = || action.sign(SIGNED);
         let request = Request::new("list backups", Method::GET, &sign);
-        // One hiccup must not fail a deploy, and a wrong address must still be told soon.
+        // Retry once: a transient error must not fail a deploy, but a wrong address must still be reported quickly.
         let twice = async {
             match self.send_once(&request).await {
                 Err(error) if error.is_temporary() => tokio::time::sleep(self.first_backoff * 2).await,
@@ -262,13 +252,13 @@ impl Bucket {
         };
         match tokio::time::timeout(CHECK_TIMEOUT, twice).await {
             Err(_elapsed) => Err(BucketError::Timeout { action: request.action }),
-            // The key may be allowed to write only.
+            // The key may be write-only.
             Ok(Err(error)) if error.is_access_denied() => Ok(()),
             Ok(response) => ListObjectsV2::parse_response(&response?.text).map(drop).map_err(|_| BucketError::Answer),
         }
     }
 
-    /// The names that begin so, with their sizes.
+    /// Lists the names that start with `prefix`, with their sizes.
     pub(crate) async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, BucketError> {
         let (mut names, mut next) = (Vec::new(), None::<String>);
         loop {
@@ -294,7 +284,7 @@ impl Bucket {
         self.send(Request::new("remove a backup", Method::DELETE, &|| action.sign(SIGNED))).await.map(drop)
     }
 
-    /// `size` only decides the size of the parts.
+    /// `size` is only used to choose the part size.
     pub(crate) async fn write(
         &self,
         name: &str,
@@ -308,18 +298,18 @@ impl Bucket {
             return self.put(self.bucket.put_object(Some(&self.credentials), &object), first).await.map(drop);
         }
         let action = self.bucket.create_multipart_upload(Some(&self.credentials), &object);
-        let response = self.send(Request::new("begin a backup", Method::POST, &|| action.sign(SIGNED))).await?;
+        let response = self.send(Request::new("start a backup", Method::POST, &|| action.sign(SIGNED))).await?;
         let upload = CreateMultipartUpload::parse_response(&response.text).map_err(|_| BucketError::Answer)?;
         let written = self.write_parts(&object, upload.upload_id(), first, content).await;
         if written.is_err() {
-            // What was sent costs money until it is given up.
+            // Uploaded parts are billed until the upload is aborted.
             let action = self.bucket.abort_multipart_upload(Some(&self.credentials), &object, upload.upload_id());
-            let _ = self.send(Request::new("give up a backup", Method::DELETE, &|| action.sign(SIGNED))).await;
+            let _ = self.send(Request::new("abort a backup", Method::DELETE, &|| action.sign(SIGNED))).await;
         }
         written
     }
 
-    /// With a checksum: Object Lock requires one, and Content-MD5 is the one that all providers know.
+    /// Sends a checksum, which Object Lock requires. Content-MD5 is the one that all providers support.
     async fn put<'a>(&self, mut action: impl S3Action<'a> + Sync, body: Bytes) -> Result<Response, BucketError> {
         let checksum = BASE64_STANDARD.encode(Md5::digest(&body));
         action.headers_mut().insert(CONTENT_MD5, checksum.clone());
@@ -353,12 +343,12 @@ impl Bucket {
     }
 }
 
-/// Cloudflare R2 requires one size for all parts but the last.
+/// Cloudflare R2 requires all parts except the last to have the same size.
 fn part_bytes(size: u64, min_part_bytes: u64) -> u64 {
     size.div_ceil(MAX_PARTS).max(min_part_bytes)
 }
 
-/// The next bytes, fewer only at the end.
+/// Reads `size` bytes, or fewer at EOF.
 async fn read_part(content: &mut (impl AsyncRead + Unpin), size: u64) -> io::Result<Bytes> {
     let mut part = Vec::with_capacity(usize::try_from(size).unwrap_or(0));
     content.take(size).read_to_end(&mut part).await?;

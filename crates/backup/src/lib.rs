@@ -1,5 +1,5 @@
-//! Encrypted files in the format of [age](https://age-encryption.org/v1): with a passphrase, or for the holder of a key. `age -d` opens
-//! them, too. And the places that keep backups.
+//! Backup encryption and storage. Files use the [age](https://age-encryption.org/v1) format, with a passphrase or
+//! public keys, so `age -d` can also decrypt them.
 
 mod bucket;
 mod name;
@@ -18,22 +18,20 @@ pub use name::{ARCHIVE, BackupName, ENCRYPTED};
 pub use place::{Place, PlaceError};
 pub use stream::{ByteStream, open_stream, seal_stream};
 
-/// The most work that a passphrase may cost to try: 2^20 rounds take seconds. A damaged file could ask for hours.
+/// Maximum scrypt work factor. 2^20 rounds take seconds, while a corrupt file could demand hours.
 const MOST_WORK: u8 = 20;
 
-/// Who can open a file.
+/// What a file is encrypted with.
 pub enum Lock {
-    /// For the holders of the passphrase.
     Passphrase(SecretString),
-    /// The holder of any of these keys.
+    /// Any one of these recipients can decrypt the file.
     Recipients(Vec<x25519::Recipient>),
 }
 
-/// What opens a file.
+/// What a file is decrypted with.
 pub enum Key {
-    /// A passphrase.
     Passphrase(SecretString),
-    /// Secret keys of age.
+    /// age secret keys.
     Identities(Vec<x25519::Identity>),
 }
 
@@ -55,56 +53,44 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Why a text is no passphrase or key. It is not in the message.
+/// An invalid passphrase or key. Messages never include the input.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// An empty passphrase.
     #[error("the passphrase is empty")]
     NoPassphrase,
-    /// Not the public key of an age key.
-    #[error("line {line} is no public key of age: one begins with `age1`")]
+    #[error("line {line} is not an age public key, which starts with `age1`")]
     Recipient {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// Not a secret key of age.
-    #[error("line {line} is no secret key of age: one begins with `AGE-SECRET-KEY-1`")]
+    #[error("line {line} is not an age secret key, which starts with `AGE-SECRET-KEY-1`")]
     Identity {
-        /// From 1.
+        /// The line number, starting at 1.
         line: usize,
     },
-    /// Comments alone.
-    #[error("there is no key")]
+    /// The input contains only comments.
+    #[error("no key found")]
     NoKey,
 }
 
-/// Why a file cannot be made or opened.
 #[derive(Debug, thiserror::Error)]
 pub enum SealError {
-    /// It is none, or damaged before its content.
-    #[error("this is no encrypted backup, or its beginning is damaged")]
+    #[error("this is not an encrypted backup, or its header is corrupt")]
     NoFile,
-    /// Another key or passphrase.
-    #[error("the backup was made with another key or passphrase")]
+    #[error("the backup was encrypted with a different key or passphrase")]
     WrongKey,
-    /// It was made with the other kind.
-    #[error("the backup was made {made}")]
-    OtherKind {
-        /// With which kind.
-        made: &'static str,
-    },
-    /// The content.
-    #[error("the backup is damaged or cut short")]
+    /// A key was given for a passphrase-encrypted file, or vice versa.
+    #[error("the backup was encrypted {made}")]
+    OtherKind { made: &'static str },
+    #[error("the backup is corrupt or truncated")]
     Damaged(#[source] std::io::Error),
-    /// Encryption.
     #[error("cannot encrypt")]
     Encrypt(#[from] age::EncryptError),
-    /// Writing the result.
     #[error("cannot encrypt")]
     Write(#[from] std::io::Error),
 }
 
-/// The lines of a file of keys, without comments.
+/// The lines of a key file, without comments.
 fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let numbered = text
         .lines()
@@ -114,24 +100,24 @@ fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
 }
 
 fn passphrase(text: &str) -> Result<SecretString, KeyError> {
-    // An editor ends a file with a line break.
+    // Editors add a trailing newline.
     let text = text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n']);
     if text.is_empty() { Err(KeyError::NoPassphrase) } else { Ok(SecretString::from(text.to_owned())) }
 }
 
 impl Lock {
-    /// A passphrase, as it is in a file or was typed.
+    /// Parses a passphrase from a file or from user input.
     ///
     /// # Errors
-    /// It is empty.
+    /// Fails if it is empty.
     pub fn passphrase(text: &str) -> Result<Self, KeyError> {
         passphrase(text).map(Self::Passphrase)
     }
 
-    /// Public keys of age, one in each line.
+    /// Parses age public keys, one per line.
     ///
     /// # Errors
-    /// A line is none.
+    /// Fails if a line is not a public key.
     pub fn recipients(text: &str) -> Result<Self, KeyError> {
         let parse = |(line, text): (usize, &str)| text.parse().map_err(|_| KeyError::Recipient { line });
         let recipients = lines(text).map(parse).collect::<Result<Vec<_>, _>>()?;
@@ -140,18 +126,18 @@ impl Lock {
 }
 
 impl Key {
-    /// A passphrase, as it is in a file or was typed.
+    /// Parses a passphrase from a file or from user input.
     ///
     /// # Errors
-    /// It is empty.
+    /// Fails if it is empty.
     pub fn passphrase(text: &str) -> Result<Self, KeyError> {
         passphrase(text).map(Self::Passphrase)
     }
 
-    /// A file of `age-keygen`.
+    /// Parses a file written by `age-keygen`.
     ///
     /// # Errors
-    /// A line is no secret key.
+    /// Fails if a line is not a secret key.
     pub fn identities(text: &str) -> Result<Self, KeyError> {
         let parse = |(line, text): (usize, &str)| text.parse().map_err(|_| KeyError::Identity { line });
         let identities = lines(text).map(parse).collect::<Result<Vec<_>, _>>()?;
@@ -168,10 +154,7 @@ fn encryptor(lock: &Lock) -> Result<Encryptor, SealError> {
     })
 }
 
-/// Encrypts a content.
-///
-/// # Errors
-/// See [`SealError`].
+/// Encrypts data in memory.
 pub fn seal(content: &[u8], lock: &Lock) -> Result<Vec<u8>, SealError> {
     let mut sealed = Vec::with_capacity(content.len() + content.len() / 4096 + 1024);
     let mut writer = encryptor(lock)?.wrap_output(&mut sealed)?;
@@ -180,10 +163,7 @@ pub fn seal(content: &[u8], lock: &Lock) -> Result<Vec<u8>, SealError> {
     Ok(sealed)
 }
 
-/// Decrypts a file, whole.
-///
-/// # Errors
-/// See [`SealError`].
+/// Decrypts a whole file in memory.
 pub fn open(sealed: &[u8], key: &Key) -> Result<Zeroizing<Vec<u8>>, SealError> {
     let mut content = Zeroizing::new(Vec::with_capacity(sealed.len()));
     decrypt(sealed, key)?.read_to_end(&mut content).map_err(SealError::Damaged)?;
@@ -194,7 +174,7 @@ fn decrypt<R: Read>(sealed: R, key: &Key) -> Result<impl Read + use<R>, SealErro
     let decryptor = Decryptor::new(sealed).map_err(|_| SealError::NoFile)?;
     match (decryptor.is_scrypt(), key) {
         (true, Key::Identities(_)) => return Err(SealError::OtherKind { made: "with a passphrase" }),
-        (false, Key::Passphrase(_)) => return Err(SealError::OtherKind { made: "for a key of age" }),
+        (false, Key::Passphrase(_)) => return Err(SealError::OtherKind { made: "with an age key" }),
         (true, Key::Passphrase(_)) | (false, Key::Identities(_)) => {}
     }
     let reader = match key {
@@ -215,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_opens_with_its_key_alone() {
+    fn file_decrypts_only_with_its_key() {
         let content = vec![7; 200_000];
         let (secret, other) = (x25519::Identity::generate(), x25519::Identity::generate());
         let text = format!("\u{feff}# public key: {}\r\n\r\n {} \r\n", secret.to_public(), secret.to_public());
@@ -235,14 +215,14 @@ mod tests {
     }
 
     #[test]
-    fn a_passphrase_is_the_same_from_a_file_and_typed() {
+    fn passphrase_from_a_file_equals_a_typed_one() {
         let sealed = seal(b"state", &Lock::passphrase("correct horse\r\n").unwrap()).unwrap();
         assert_eq!(*open(&sealed, &Key::passphrase("correct horse").unwrap()).unwrap(), b"state");
         assert!(matches!(open(&sealed, &Key::passphrase("correct").unwrap()), Err(SealError::WrongKey)));
     }
 
     #[test]
-    fn texts_that_are_no_keys_are_refused_with_their_line() {
+    fn invalid_keys_are_rejected_with_their_line() {
         assert_eq!(Lock::recipients("# none\n").unwrap_err(), KeyError::NoKey);
         assert_eq!(Lock::recipients("# key\nage1abc").unwrap_err(), KeyError::Recipient { line: 2 });
         assert_eq!(Key::identities("AGE-SECRET-KEY-2").unwrap_err(), KeyError::Identity { line: 1 });

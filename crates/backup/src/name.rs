@@ -1,22 +1,22 @@
-//! Pure. The names of backups: `STEM-TIME-SERIES.tar.zst`, with `.age` if encrypted, and `cluster-TIME-CLUSTER_ID.age`. Earlier releases
-//! wrote no series.
+//! Pure. Backup file names: `STEM-TIME-SERIES.tar.zst`, plus `.age` if encrypted, and `cluster-TIME-CLUSTER_ID.age`.
+//! Earlier releases omitted the series.
 
-/// Ends the name of an encrypted backup.
+/// Suffix of an encrypted backup.
 pub const ENCRYPTED: &str = ".age";
-/// Ends the name of a volume's backup, before [`ENCRYPTED`].
+/// Suffix of a volume backup, before [`ENCRYPTED`].
 pub const ARCHIVE: &str = ".tar.zst";
 const TIME_LENGTH: usize = "20261223T030000Z".len();
 
 /// The parts of a name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupName<'a> {
-    /// The volume, with `.NODE` if several hosts have one of that name. `None`: the state of a cluster.
+    /// The volume, with `.NODE` appended if several hosts have a volume of that name. `None` for a cluster state
+    /// backup.
     pub volume: Option<&'a str>,
     /// Such as `20261223T030000Z`.
     pub time: &'a str,
-    /// Empty for earlier releases.
+    /// Empty for backups from earlier releases.
     pub series: &'a str,
-    /// With age.
     pub is_encrypted: bool,
 }
 
@@ -30,7 +30,7 @@ pub(crate) fn is_time(text: &str) -> bool {
 }
 
 impl<'a> BackupName<'a> {
-    /// `None`: it is another file.
+    /// Returns `None` if the name is not a backup.
     #[must_use]
     pub fn parse(name: &'a str) -> Option<Self> {
         let plain = name.strip_suffix(ENCRYPTED);
@@ -45,7 +45,7 @@ impl<'a> BackupName<'a> {
         (volume.is_some() || stem == "cluster").then_some(Self { volume, time, series, is_encrypted: plain.is_some() })
     }
 
-    /// Whether it is of this volume, or of one of its hosts or replicas.
+    /// Whether the backup belongs to this volume, on any host or replica.
     #[must_use]
     pub fn is_of(&self, volume: &str) -> bool {
         self.volume

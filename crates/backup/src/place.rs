@@ -1,4 +1,5 @@
-//! Places for backups: a directory, or a bucket of S3. A backup has its name when it is complete, and old ones go.
+//! Backup storage in a directory or an S3 bucket. A backup gets its final name only once it is complete, and old
+//! backups are pruned.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,38 +15,24 @@ use crate::name::is_time;
 use crate::{ByteStream, ENCRYPTED};
 
 const PARTIAL: &str = ".partial-";
-/// The minimum age (mtime) of a partial file before its removal. A newer one may be a running backup of another host.
+/// Minimum age (by mtime) at which a partial file is removed. A newer one may belong to a running backup on another
+/// host.
 const ABANDONED_AFTER: Duration = Duration::from_secs(6 * 3600);
 
-/// Where backups are kept.
+/// Where backups are stored.
 #[derive(Debug)]
 pub enum Place {
-    /// A directory of this host. It is made.
+    /// A local directory, created if needed.
     Directory(PathBuf),
-    /// A bucket.
     Bucket(Box<Bucket>),
 }
 
-/// Why a backup could not be kept.
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
-    /// The directory.
     #[error("cannot write to {path}")]
-    Directory {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// A backup, or the directory.
+    Directory { path: PathBuf, source: io::Error },
     #[error("cannot read {path}")]
-    Read {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// The bucket.
+    Read { path: PathBuf, source: io::Error },
     #[error(transparent)]
     Bucket(#[from] BucketError),
 }
@@ -68,10 +55,7 @@ impl Place {
         move |source| PlaceError::Directory { path, source }
     }
 
-    /// Whether a backup is there.
-    ///
-    /// # Errors
-    /// See [`PlaceError`].
+    /// Whether a backup exists.
     pub async fn has(&self, name: &str) -> Result<bool, PlaceError> {
         match self {
             Self::Directory(path) => tokio::fs::try_exists(path.join(name)).await.map_err(Self::failed(path)),
@@ -79,10 +63,7 @@ impl Place {
         }
     }
 
-    /// Whether backups could be written. A directory is created.
-    ///
-    /// # Errors
-    /// See [`PlaceError`].
+    /// Checks that backups can be written. Creates the directory if needed.
     pub async fn check(&self) -> Result<(), PlaceError> {
         match self {
             Self::Directory(path) => {
@@ -93,10 +74,7 @@ impl Place {
         }
     }
 
-    /// The names that begin so, with their sizes in bytes.
-    ///
-    /// # Errors
-    /// See [`PlaceError`].
+    /// Lists the names that start with `prefix`, with their sizes in bytes.
     pub async fn list(&self, prefix: &str) -> Result<Vec<(String, u64)>, PlaceError> {
         let path = match self {
             Self::Directory(path) => path,
@@ -108,16 +86,13 @@ impl Place {
         };
         let mut found = Vec::new();
         for name in names.into_iter().filter(|name| name.starts_with(prefix)) {
-            // Retention may have removed it meanwhile.
+            // Retention may have removed it concurrently.
             found.extend(tokio::fs::metadata(path.join(&name)).await.map(|metadata| (name, metadata.len())));
         }
         Ok(found)
     }
 
-    /// The content of a backup, as it is stored.
-    ///
-    /// # Errors
-    /// See [`PlaceError`].
+    /// Streams the raw content of a backup.
     pub async fn read(&self, name: &str) -> Result<ByteStream, PlaceError> {
         let path = match self {
             Self::Directory(directory) => directory.join(name),
@@ -127,10 +102,8 @@ impl Place {
         Ok(ReaderStream::with_capacity(file, 256 << 10).boxed())
     }
 
-    /// Writes a backup to its end. Without it there is nothing of this name. Above 78 GiB a bucket needs the `size`.
-    ///
-    /// # Errors
-    /// See [`PlaceError`].
+    /// Writes a backup atomically: nothing appears under the name until it is complete. A bucket needs `size` for
+    /// backups over 78 GiB.
     pub async fn write(
         &self,
         name: &str,
@@ -143,10 +116,7 @@ impl Place {
         }
     }
 
-    /// Removes the oldest backups whose names begin and end so. The newest `keep` stay.
-    ///
-    /// # Errors
-    /// See [`PlaceError`].
+    /// Removes all but the newest `keep` backups with this prefix and suffix.
     pub async fn remove_old(&self, (prefix, suffix): (&str, &str), keep: usize) -> Result<Vec<String>, PlaceError> {
         let all = self.list(prefix).await?.into_iter().map(|(name, _)| name).collect();
         let old = surplus(all, (prefix, suffix), keep);
@@ -160,9 +130,10 @@ impl Place {
     }
 }
 
-/// Pure. The names of backups between a prefix and a suffix that are too many, the oldest first. The rest of a name is its time.
+/// Pure. The backups with this prefix and suffix that exceed the retention count, oldest first. The rest of each name
+/// is its timestamp.
 fn surplus(mut all: Vec<String>, (prefix, suffix): (&str, &str), keep: usize) -> Vec<String> {
-    // A series goes on when encryption is switched on or off.
+    // A series continues when encryption is turned on or off.
     all.retain(|name| {
         let ends = [Some(name.as_str()), name.strip_suffix(ENCRYPTED)];
         ends.into_iter()
@@ -183,13 +154,13 @@ async fn names(directory: &Path) -> io::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Removes what a power failure left of a backup.
+/// Removes partial backups left by a crash or power failure.
 async fn remove_abandoned(directory: &Path) -> io::Result<()> {
     for name in names(directory).await?.iter().filter(|name| name.starts_with(PARTIAL)) {
         let path = directory.join(name);
         let modified = tokio::fs::metadata(&path).await.and_then(|metadata| metadata.modified());
         if modified.is_ok_and(|modified| modified.elapsed().is_ok_and(|age| age > ABANDONED_AFTER)) {
-            // Another host may be faster.
+            // Another host may have removed it first.
             let _ = tokio::fs::remove_file(path).await;
         }
     }
@@ -203,7 +174,7 @@ async fn create_directory(directory: &Path) -> io::Result<()> {
 async fn write_file(directory: &Path, name: &str, content: &mut (impl AsyncRead + Unpin)) -> io::Result<()> {
     create_directory(directory).await?;
     remove_abandoned(directory).await?;
-    // Its owner alone may read it. It goes if this fails.
+    // The temporary file is readable only by its owner, and is removed on failure.
     let partial = tempfile::Builder::new().prefix(PARTIAL).tempfile_in(directory)?;
     let (file, path) = partial.into_parts();
     let mut file = tokio::fs::File::from_std(file);
@@ -226,7 +197,7 @@ mod tests {
         for day in 1..=5 {
             place.write(&name(day), &mut format!("day {day}").as_bytes(), None).await.unwrap();
         }
-        // Others have files there, too.
+        // The directory also contains unrelated files.
         for other in ["shop_rows-2.tar.zst", "shop_rows-old-20261201T030000Z.tar.zst", "shop_rows-20261201T030000Z.age"]
         {
             place.write(other, &mut &b""[..], None).await.unwrap();
@@ -240,7 +211,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_backup_that_breaks_off_leaves_nothing() {
+    async fn interrupted_backup_leaves_nothing() {
         let directory = tempfile::tempdir().unwrap();
         let place = Place::Directory(directory.path().to_owned());
         let pieces = [Ok(&b"half"[..]), Err(io::Error::other("gone"))];

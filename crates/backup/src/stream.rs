@@ -1,4 +1,4 @@
-//! Encryption and decryption of backups that are larger than the memory.
+//! Streaming encryption and decryption for backups that do not fit in memory.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,12 +11,12 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::{Key, Lock, SealError, decrypt, encryptor};
 
-/// The content of a backup. An error ends it.
+/// The content of a backup. The stream ends at the first error.
 pub type ByteStream = BoxStream<'static, io::Result<Bytes>>;
 
 const CHUNK_BYTES: u64 = 256 << 10;
 
-/// The output of age, which does not lend its writer.
+/// Collects age's output, because age does not give access to its writer.
 #[derive(Clone, Default)]
 struct SharedBuffer(Arc<Mutex<Vec<u8>>>);
 
@@ -36,10 +36,7 @@ impl Write for SharedBuffer {
     }
 }
 
-/// Encrypts a stream. The result has no valid end unless the stream ends without an error.
-///
-/// # Errors
-/// See [`SealError`].
+/// Encrypts a stream. The output is finalized only if the input ends without an error.
 pub fn seal_stream(content: ByteStream, lock: &Lock) -> Result<ByteStream, SealError> {
     let output = SharedBuffer::default();
     let writer = encryptor(lock)?.wrap_output(output.clone())?;
@@ -54,12 +51,12 @@ pub fn seal_stream(content: ByteStream, lock: &Lock) -> Result<ByteStream, SealE
     Ok(sealed.boxed())
 }
 
-/// For a blocking thread.
+/// Adapts a stream for use on a blocking thread.
 struct BlockingReader {
     stream: ByteStream,
     chunk: Bytes,
     runtime: Handle,
-    /// The error of the stream, which age would report as a damaged file.
+    /// The stream's own error, which age would otherwise report as a corrupt file.
     failure: Arc<Mutex<Option<io::Error>>>,
 }
 
@@ -83,10 +80,10 @@ impl Read for BlockingReader {
     }
 }
 
-/// Decrypts a stream. Each chunk is authenticated, and a stream that is cut short ends with an error.
+/// Decrypts a stream. Each chunk is authenticated, and a truncated stream ends with an error.
 ///
 /// # Errors
-/// The key does not fit, or the header cannot be read.
+/// Fails if the key is wrong or the header cannot be read.
 pub async fn open_stream(sealed: ByteStream, key: Key) -> io::Result<ByteStream> {
     let failure = Arc::new(Mutex::new(None));
     let reader = BlockingReader {
@@ -133,7 +130,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_opens_only_if_it_is_whole() {
+    async fn stream_decrypts_only_if_complete() {
         let identity = age::x25519::Identity::generate();
         let (lock, key) = (Lock::Recipients(vec![identity.to_public()]), || Key::Identities(vec![identity.clone()]));
         let content: Vec<u8> = (0..=250).cycle().take(600_000).collect();
@@ -142,9 +139,9 @@ mod tests {
         assert_eq!(collect(open_stream(stream(&sealed), key()).await.unwrap()).await.unwrap(), content);
 
         let cut = collect(open_stream(stream(&sealed[..sealed.len() - 1]), key()).await.unwrap()).await;
-        assert_eq!(cut.unwrap_err().to_string(), "the backup is damaged or cut short");
+        assert_eq!(cut.unwrap_err().to_string(), "the backup is corrupt or truncated");
         let other = Key::Identities(vec![age::x25519::Identity::generate()]);
-        assert!(open_stream(stream(&sealed), other).await.err().unwrap().to_string().contains("another key"));
+        assert!(open_stream(stream(&sealed), other).await.err().unwrap().to_string().contains("a different key"));
         let broken =
             || stream(&sealed[..200_000]).chain(futures::stream::iter([Err(io::Error::other("reset"))])).boxed();
         assert_eq!(collect(open_stream(broken(), key()).await.unwrap()).await.unwrap_err().to_string(), "reset");

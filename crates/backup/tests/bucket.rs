@@ -1,4 +1,4 @@
-//! Backups in a bucket of a real server, in a network namespace of its own.
+//! Tests backups against a real S3 server in a separate network namespace.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -39,7 +39,7 @@ fn place(url: &str, key: &str) -> Place {
 #[test]
 fn a_bucket_keeps_the_newest_backups() {
     let program = stack_testenv::tool("bin/weed");
-    // Before there are threads.
+    // Unshare before any threads are spawned.
     nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).expect("run as root");
     assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     let directory = tempfile::tempdir().unwrap();
@@ -49,7 +49,7 @@ fn a_bucket_keeps_the_newest_backups() {
         let deadline = Instant::now() + Duration::from_secs(120);
         let backups = place("s3://backups/shop", "key:secret\n");
         let name = |day: u32| format!("rows-202612{day:02}T030000Z.tar.zst");
-        // The server makes the bucket with its first object once all of its parts are up.
+        // The server creates the bucket on the first write, once all its components have started.
         while let Err(error) = backups.write(&name(1), &mut &b"small"[..], None).await {
             assert!(
                 Instant::now() < deadline,
@@ -58,7 +58,7 @@ fn a_bucket_keeps_the_newest_backups() {
             );
         }
         assert!(backups.has(&name(1)).await.unwrap() && !backups.has(&name(2)).await.unwrap());
-        // In several parts.
+        // Large enough for a multipart upload.
         let large = b"rows".repeat(20 << 18);
         backups.write(&name(2), &mut large.as_slice(), None).await.unwrap();
         backups.write(&name(3), &mut &b"last"[..], None).await.unwrap();

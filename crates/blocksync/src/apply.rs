@@ -1,4 +1,4 @@
-//! Writes changes into a copy. Nothing else may change the copy meanwhile.
+//! Applies changes to a copy. Nothing else may modify the copy concurrently.
 
 use std::fs::File;
 use std::io;
@@ -20,13 +20,13 @@ use crate::{AttributeFilter, MAX_DEPTH, SyncError};
 const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 const INODE: OFlags = OFlags::PATH.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);
 
-/// A sink that writes into a directory. It syncs nothing.
+/// A sink that writes into a directory, without any fsync.
 #[derive(Debug)]
 pub struct Applier {
     root: OwnedFd,
-    /// The entered directories.
+    /// The stack of open directories.
     directories: Vec<OwnedFd>,
-    /// Of the entered directories, and of the entry that is being written.
+    /// The names of the open directories and of the entry being written.
     path: Vec<Vec<u8>>,
     file: Option<File>,
     attributes: AttributeFilter,
@@ -35,7 +35,7 @@ pub struct Applier {
 
 fn check_name(name: &[u8]) -> io::Result<&[u8]> {
     let is_plain = !matches!(name, b"" | b"." | b"..") && !name.contains(&b'/');
-    if is_plain { Ok(name) } else { Err(io::Error::new(io::ErrorKind::InvalidData, "this is not the name of a file")) }
+    if is_plain { Ok(name) } else { Err(io::Error::new(io::ErrorKind::InvalidData, "invalid file name")) }
 }
 
 fn remove(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
@@ -50,7 +50,7 @@ fn remove(parent: BorrowedFd<'_>, name: &[u8]) -> io::Result<()> {
     }
 }
 
-/// Creates something in the place of whatever has the name.
+/// Creates an entry, replacing any existing one with that name.
 fn replace<T>(parent: BorrowedFd<'_>, name: &[u8], create: impl Fn() -> rustix::io::Result<T>) -> io::Result<T> {
     match create() {
         Err(Errno::EXIST) => remove(parent, name).and_then(|()| Ok(create()?)),
@@ -77,7 +77,7 @@ impl Applier {
     /// Opens a copy.
     ///
     /// # Errors
-    /// When there is no such directory.
+    /// Fails if the directory does not exist.
     pub fn open(directory: &Path, attributes: AttributeFilter) -> Result<Self, SyncError> {
         let root = open(directory, DIRECTORY, Mode::empty()).map_err(|errno| SyncError::File {
             action: "open",
@@ -115,7 +115,7 @@ impl Applier {
             let flags = flags | OFlags::CREATE | OFlags::EXCL;
             replace(parent, name, || openat(parent, name.as_slice(), flags, Mode::RUSR | Mode::WUSR))?
         } else {
-            // The sender could have put a device there.
+            // Check the type before opening, because the sender could have created a device here.
             let found = openat(parent, name.as_slice(), INODE, Mode::empty())?;
             if FileType::from_raw_mode(fstat(&found)?.st_mode) != FileType::RegularFile {
                 return Err(io::Error::new(io::ErrorKind::InvalidData, "it is not a regular file"));
@@ -146,7 +146,7 @@ impl Applier {
         self.describe(found.as_fd(), metadata)
     }
 
-    /// Makes a name the present entry, for messages.
+    /// Sets the current entry, for error messages.
     fn begin(&mut self, name: &[u8]) -> io::Result<()> {
         self.path.push(name.to_vec());
         check_name(name).map(drop)
@@ -187,13 +187,13 @@ impl Sink for Applier {
     fn clone_file(&mut self, source: &File, _size: u64, _path: &[Vec<u8>]) -> Result<Cloned, SyncError> {
         let Some(file) = &self.file else { return Ok(Cloned::No) };
         let cloned = || -> io::Result<bool> {
-            // A reflink must end at the end of both files.
+            // A reflink requires both files to have the same size.
             if file.metadata()?.len() != source.metadata()?.len() {
                 return Ok(false);
             }
             match ioctl_ficlone(file, source) {
                 Ok(()) => Ok(true),
-                // These come before any extent is shared.
+                // These errors occur before any extent is shared.
                 Err(Errno::OPNOTSUPP | Errno::XDEV | Errno::INVAL | Errno::NOTTY) => Ok(false),
                 Err(errno) => Err(errno.into()),
             }

@@ -9,7 +9,7 @@ use prost::Message as _;
 
 use crate::SyncError;
 
-/// The data of a frame is at most this long.
+/// Maximum data size per frame.
 pub(crate) const MAX_DATA_BYTES: usize = 256 << 10;
 /// File systems allow many extended attributes of 64 KiB each.
 const MAX_FRAME_BYTES: usize = 16 << 20;
@@ -24,7 +24,7 @@ pub struct Attribute {
 
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct Metadata {
-    /// With the type of the file.
+    /// Includes the file type bits.
     #[prost(uint32, tag = "1")]
     pub mode: u32,
     #[prost(uint32, tag = "2")]
@@ -45,7 +45,7 @@ pub struct Open {
     pub name: Vec<u8>,
     #[prost(uint64, tag = "2")]
     pub size: u64,
-    /// Whatever has the name is replaced by a file without data.
+    /// Replace any existing entry with an empty file.
     #[prost(bool, tag = "3")]
     pub is_new: bool,
 }
@@ -70,7 +70,7 @@ pub struct Hole {
 pub struct Link {
     #[prost(bytes = "vec", tag = "1")]
     pub name: Vec<u8>,
-    /// The first name of the inode, from the root.
+    /// The inode's first path, relative to the root.
     #[prost(bytes = "vec", repeated, tag = "2")]
     pub target: Vec<Vec<u8>>,
 }
@@ -88,11 +88,11 @@ pub struct Special {
     pub device: u64,
 }
 
-/// Names are those of the directory that was entered last. A pass changes each name at most once, so applying it again after a crash
-/// gives the same result.
+/// Names are relative to the most recently entered directory. A pass changes each name at most once, so replaying it
+/// after a crash is idempotent.
 #[derive(Clone, PartialEq, prost::Oneof)]
 pub enum Change {
-    /// Replaces whatever else has the name by a directory.
+    /// Enters a directory, replacing any non-directory with that name.
     #[prost(bytes, tag = "1")]
     Enter(Vec<u8>),
     #[prost(message, tag = "2")]
@@ -111,13 +111,13 @@ pub enum Change {
     Link(Link),
     #[prost(message, tag = "9")]
     Special(Special),
-    /// The end of a pass. True: of the last one.
+    /// Ends a pass. True for the last pass.
     #[prost(bool, tag = "10")]
     End(bool),
-    /// The sender gives up, for this reason.
+    /// The sender aborted, with this reason.
     #[prost(string, tag = "11")]
     Failure(String),
-    /// In the place of `Data` in an index. The offset counts blocks.
+    /// Replaces `Data` in an index. The offset is in blocks.
     #[prost(message, tag = "12")]
     Hashes(Bytes),
 }
@@ -139,18 +139,18 @@ pub enum Cloned {
     Deferred,
 }
 
-/// Takes the changes of a pass.
+/// Receives the changes of a pass.
 pub trait Sink {
-    /// Takes the next one.
+    /// Accepts the next change.
     ///
     /// # Errors
-    /// When it cannot be stored or sent.
+    /// Fails if it cannot be stored or sent.
     fn put(&mut self, change: Change) -> Result<(), SyncError>;
 
-    /// Tries a reflink for the content of the file that was opened last.
+    /// Tries to reflink the content of the most recently opened file.
     ///
     /// # Errors
-    /// As for [`Sink::put`]. A file system without reflinks is no error.
+    /// See [`Sink::put`]. Missing reflink support is not an error.
     fn clone_file(&mut self, _file: &File, _size: u64, _path: &[Vec<u8>]) -> Result<Cloned, SyncError> {
         Ok(Cloned::No)
     }
@@ -174,28 +174,22 @@ impl<W: Write> Encoder<W> {
         self.written
     }
 
-    /// Tells the receiver why no more changes come.
-    ///
-    /// # Errors
-    /// When the writer fails.
+    /// Sends the receiver the reason for aborting.
     pub fn fail(&mut self, reason: String) -> Result<(), SyncError> {
         self.put(Change::Failure(reason))
     }
 
     /// Ends a stream that has no last pass.
-    ///
-    /// # Errors
-    /// When the writer fails.
     pub fn finish(&mut self) -> Result<(), SyncError> {
         self.put(Change::End(true))
     }
 
-    /// The writer, not flushed.
+    /// Returns the writer without flushing it.
     pub fn into_inner(self) -> W {
         self.writer
     }
 
-    /// Appends frames of another encoder.
+    /// Appends frames produced by another encoder.
     pub(crate) fn copy(&mut self, frames: &mut impl Read) -> Result<(), SyncError> {
         self.written += io::copy(frames, &mut self.writer).map_err(SyncError::Stream)?;
         Ok(())
@@ -229,13 +223,13 @@ fn read_change(reader: &mut impl Read) -> Result<Change, SyncError> {
     let mut message = vec![0; length];
     reader.read_exact(&mut message).map_err(SyncError::Stream)?;
     if read_number(reader)? != crc32fast::hash(&message) {
-        return Err(SyncError::Damaged("a frame differs from its checksum"));
+        return Err(SyncError::Damaged("frame checksum mismatch"));
     }
     let frame = Frame::decode(message.as_slice()).ok();
-    frame.and_then(|frame| frame.change).ok_or(SyncError::Damaged("a frame is unknown"))
+    frame.and_then(|frame| frame.change).ok_or(SyncError::Damaged("unknown frame type"))
 }
 
-/// Gives the changes of one pass to a sink. Returns whether it was the last one.
+/// Feeds the changes of one pass to a sink. Returns whether it was the last pass.
 pub(crate) fn read_pass(reader: &mut impl Read, sink: &mut impl Sink) -> Result<bool, SyncError> {
     loop {
         match read_change(reader)? {
@@ -250,7 +244,7 @@ pub(crate) fn read_pass(reader: &mut impl Read, sink: &mut impl Sink) -> Result<
 mod tests {
     use super::*;
 
-    /// Journals outlive an upgrade, and hosts of different releases exchange changes.
+    /// Journals survive upgrades, and hosts running different releases exchange changes.
     #[test]
     fn the_encoding_is_stable() {
         let attributes = vec![Attribute { name: b"a".to_vec(), value: b"v".to_vec() }];

@@ -1,11 +1,11 @@
-//! A copy on disk that goes from one complete round to the next, also across a crash.
+//! An on-disk copy that advances atomically from one complete round to the next, even across a crash.
 //!
 //! | name | content |
 //! |---|---|
 //! | `data` | the copy |
 //! | `record` | the caller's description of the last round; absent while `data` is incomplete |
-//! | `incoming` | the passes of a round that is being received, as `0`, `1`, …, and its `record` |
-//! | `journal` | the same after the rename that commits it. Each pass is removed when it is applied |
+//! | `incoming` | the passes of the round being received, as `0`, `1`, …, and its `record` |
+//! | `journal` | `incoming` after the rename that commits it. Each pass is removed once it is applied |
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, BufWriter, Read, Write};
@@ -26,14 +26,14 @@ const INCOMING: &str = "incoming";
 const JOURNAL: &str = "journal";
 const MAX_PASSES: u32 = 16;
 
-/// One copy. The caller makes sure that only one thread changes it.
+/// One copy. The caller must ensure that only one thread modifies it.
 #[derive(Debug, Clone)]
 pub struct Destination {
     directory: PathBuf,
     attributes: AttributeFilter,
 }
 
-/// The free space of the file system with a path, without the part that is reserved for root.
+/// The free space on the file system of `path`, excluding the space reserved for root.
 fn available_bytes(path: &Path) -> io::Result<u64> {
     let found = rustix::fs::statvfs(path)?;
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
@@ -55,7 +55,7 @@ impl Sink for Discard {
 }
 
 impl Destination {
-    /// Touches nothing.
+    /// Does no I/O.
     #[must_use]
     pub fn new(directory: PathBuf, attributes: AttributeFilter) -> Self {
         Self { directory, attributes }
@@ -71,10 +71,7 @@ impl Destination {
         work().map_err(|source| SyncError::File { action: "write to", path: self.directory.clone(), source })
     }
 
-    /// The description of the last committed round. Any thread may ask.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// The description of the last committed round. Safe to call from any thread.
     pub fn record(&self) -> io::Result<Option<Vec<u8>>> {
         match if_present(fs::read(self.directory.join(JOURNAL).join(RECORD)))? {
             None => if_present(fs::read(self.directory.join(RECORD))),
@@ -82,16 +79,16 @@ impl Destination {
         }
     }
 
-    /// Whether a committed round is not applied yet.
+    /// Whether a committed round has not been applied yet.
     #[must_use]
     pub fn has_journal(&self) -> bool {
         self.directory.join(JOURNAL).exists()
     }
 
-    /// Applies a committed round and drops another one. Creates an empty copy if there is none.
+    /// Applies a committed round and discards an uncommitted one. Creates an empty copy if there is none.
     ///
     /// # Errors
-    /// When the disk refuses. It can be repeated.
+    /// Fails on an I/O error. It is safe to retry.
     pub fn recover(&self) -> Result<(), SyncError> {
         self.disk(|| {
             fs::DirBuilder::new().recursive(true).mode(0o700).create(self.data())?;
@@ -101,12 +98,12 @@ impl Destination {
         if !self.disk(|| journal.try_exists())? {
             return Ok(());
         }
-        // The daemon may have died between the rename and its sync.
+        // The daemon may have crashed between the rename and its fsync.
         self.disk(|| sync_directory(&self.directory))?;
         for path in (0..MAX_PASSES).map(|number| journal.join(number.to_string())) {
             let Some(pass) = self.disk(|| if_present(File::open(&path)))? else { continue };
             read_pass(&mut BufReader::new(pass), &mut Applier::open(&self.data(), self.attributes)?)?;
-            // A pass must not be applied again after a later one has begun.
+            // A pass must not be replayed once a later one has started.
             self.disk(|| {
                 self.sync_data()?;
                 fs::remove_file(&path)?;
@@ -120,14 +117,11 @@ impl Destination {
         })
     }
 
-    /// Gives up the record and the journal. The data stays, as the base of a round without a journal.
-    ///
-    /// # Errors
-    /// When the disk refuses.
+    /// Discards the record and the journal. The data is kept as the base for a round without a journal.
     pub fn invalidate(&self) -> Result<(), SyncError> {
         let journal = self.directory.join(JOURNAL);
         self.disk(|| {
-            // The records go first: without all of its passes, the journal must not count.
+            // Remove the records first, so that a partially removed journal is never applied.
             for directory in [&self.directory, &journal] {
                 if if_present(fs::remove_file(directory.join(RECORD)))?.is_some() {
                     sync_directory(directory)?;
@@ -141,10 +135,10 @@ impl Destination {
         Ok(rustix::fs::syncfs(File::open(self.data())?)?)
     }
 
-    /// Reads the whole copy, for a sender that does not know what it has. See [`Index::read`].
+    /// Indexes the whole copy, for a sender that does not know its contents. See [`Index::read`].
     ///
     /// # Errors
-    /// When the disk or `writer` fails, or it is cancelled.
+    /// Fails on an I/O error or on cancellation.
     pub fn write_index(&self, writer: impl Write, is_cancelled: &(dyn Fn() -> bool + Sync)) -> Result<(), SyncError> {
         let (root, mut index) = (self.disk(|| File::open(self.data()))?, Index::default());
         let scanner =
@@ -153,10 +147,8 @@ impl Destination {
         index.write(&mut Encoder::new(writer))
     }
 
-    /// Takes a round after [`Destination::recover`]. Until it is complete and on the disk, the copy stays as it is.
-    ///
-    /// # Errors
-    /// When the stream or the disk fails.
+    /// Receives a round. Call [`Destination::recover`] first. The copy is unchanged until the round is complete and
+    /// durable.
     pub fn receive(&self, stream: &mut impl Read, record: &[u8]) -> Result<(), SyncError> {
         let committed = self.commit(stream, record);
         let recovered = self.recover();
@@ -164,9 +156,6 @@ impl Destination {
     }
 
     /// The first half of [`Destination::receive`].
-    ///
-    /// # Errors
-    /// When the stream or the disk fails.
     pub fn commit(&self, stream: &mut impl Read, record: &[u8]) -> Result<(), SyncError> {
         let (incoming, mut bytes) = (self.directory.join(INCOMING), 0);
         self.disk(|| fs::create_dir(&incoming))?;
@@ -201,10 +190,8 @@ impl Destination {
         sync_directory(&self.directory)
     }
 
-    /// Takes a round without a journal, after [`Destination::recover`]. Until it is complete, the copy has no record.
-    ///
-    /// # Errors
-    /// When the stream or the disk fails.
+    /// Receives a round without a journal. Call [`Destination::recover`] first. The copy has no record until the round
+    /// is complete.
     pub fn receive_in_place(&self, stream: &mut impl Read, record: &[u8]) -> Result<(), SyncError> {
         self.invalidate()?;
         let mut applier = Applier::open(&self.data(), self.attributes)?;

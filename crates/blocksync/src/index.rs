@@ -1,4 +1,4 @@
-//! Pure. What a copy has: its names, and a hash of each block of its files.
+//! Pure. The index of a copy: its names, and a hash of each block of its files.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -11,7 +11,7 @@ use crate::{MAX_DEPTH, SyncError};
 
 const HASH_BYTES: usize = 16;
 
-/// The first half of a SHA-256. The users of a service choose its data, so a checksum would not do.
+/// The first half of a SHA-256. A plain checksum is not enough, because a service's users control its data.
 pub(crate) type Hash = [u8; HASH_BYTES];
 
 pub(crate) fn hash(block: &[u8]) -> Hash {
@@ -20,12 +20,12 @@ pub(crate) fn hash(block: &[u8]) -> Hash {
     hash
 }
 
-/// The blocks of a file that are no holes, as runs with their first number.
+/// The hashes of a file's non-hole blocks, as runs with their first block number.
 #[derive(Debug, Default)]
 pub(crate) struct Blocks(Vec<(u64, Vec<Hash>)>);
 
 impl Blocks {
-    /// Numbers must ascend.
+    /// Block numbers must be pushed in ascending order.
     pub fn push(&mut self, number: u64, hash: Hash) {
         match self.0.last_mut() {
             Some((first, hashes)) if first.saturating_add(hashes.len() as u64) == number => hashes.push(hash),
@@ -45,18 +45,18 @@ impl Blocks {
 
 pub(crate) type Entries = BTreeMap<Vec<u8>, Node>;
 
-/// Without a stamp the next pass reads it again.
+/// A node without a stamp is read again by the next pass.
 #[derive(Debug)]
 pub(crate) enum Node {
     Directory(Option<Stamp>, Entries),
-    /// The blocks of a reflink are unknown.
+    /// The blocks are unknown for a reflinked file.
     File(Option<Stamp>, Option<Blocks>),
     Special(Option<Stamp>),
-    /// Another name of the inode at this path.
+    /// A hard link to the inode at this path.
     Link(Vec<Vec<u8>>),
 }
 
-/// What a copy has. It takes 2 MiB of memory for each GiB of data, and about 300 bytes for each name.
+/// The contents of a copy. Uses 2 MiB of memory per GiB of data, and about 300 bytes per name.
 #[derive(Debug, Default)]
 pub struct Index {
     pub(crate) root: Entries,
@@ -75,16 +75,16 @@ impl Index {
         }
     }
 
-    /// Sends it without its stamps, which mean nothing on another host.
+    /// Sends the index without its stamps, which are meaningless on another host.
     pub(crate) fn write(&self, sink: &mut impl Sink) -> Result<(), SyncError> {
         write_entries(&self.root, sink)?;
         sink.put(Change::End(true))
     }
 
-    /// Reads what [`crate::Destination::write_index`] has written.
+    /// Reads the output of [`crate::Destination::write_index`].
     ///
     /// # Errors
-    /// When it is cut off or damaged.
+    /// Fails if it is truncated or corrupt.
     pub fn read(reader: &mut impl Read) -> Result<Self, SyncError> {
         let mut builder = Builder::default();
         read_pass(reader, &mut builder)?;
@@ -130,7 +130,7 @@ struct Builder {
 
 impl Sink for Builder {
     fn put(&mut self, change: Change) -> Result<(), SyncError> {
-        let misplaced = || SyncError::Damaged("a frame does not belong into an index");
+        let misplaced = || SyncError::Damaged("unexpected frame in an index");
         let (name, node) = match change {
             Change::Enter(name) if self.parents.len() < MAX_DEPTH => {
                 self.parents.push((std::mem::take(&mut self.entries), name));

@@ -1,11 +1,11 @@
-//! Copies of a directory that are updated by changed blocks.
+//! Incremental, block-level copies of a directory.
 //!
-//! An [`Index`] describes what a copy has. A pass of the [`Scanner`] compares the directory with the index, and gives the differences
-//! to a [`Sink`]. Passes may run while the directory is written to. One last pass with paused writers then reads only the files that
-//! have changed since, and makes the copy crash-consistent.
+//! An [`Index`] describes the contents of a copy. A pass of the [`Scanner`] compares the directory with the index and
+//! feeds the differences to a [`Sink`]. Passes may run while the directory is being written to. A final pass with the
+//! writers paused then reads only the files that have changed since, which makes the copy crash-consistent.
 //!
-//! Containers change the directory, and other hosts send the changes. So every name is opened relative to its directory, and no
-//! symbolic link of theirs is followed.
+//! Containers modify the directory and other hosts send the changes, so every name is opened relative to its directory
+//! and their symlinks are never followed.
 
 mod apply;
 mod change;
@@ -29,7 +29,7 @@ pub use scan::{Scanner, Writers};
 pub use spool::Spool;
 pub use stamp::has_reliable_stamps;
 
-/// The unit of comparison: a page of PostgreSQL.
+/// The unit of comparison, equal to a PostgreSQL page.
 pub const BLOCK_BYTES: u64 = 8 << 10;
 /// Each level costs a file descriptor.
 const MAX_DEPTH: usize = 258;
@@ -37,29 +37,25 @@ const MAX_DEPTH: usize = 258;
 /// Selects the extended attributes that are copied, by name.
 pub type AttributeFilter = fn(&[u8]) -> bool;
 
-/// Why a pass failed. Its index is then useless.
+/// Why a pass failed. Its index must then be discarded.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
-    /// A file system refused.
     #[error("cannot {action} `{}`", path.display())]
     File {
-        /// The attempt, as a verb.
+        /// The operation, as a verb for error messages.
         action: &'static str,
         /// Relative to the directory.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
-    /// The stream of changes failed.
-    #[error("the transfer broke off")]
+    #[error("the transfer was interrupted")]
     Stream(#[source] io::Error),
-    /// The stream of changes is not well formed.
-    #[error("the transferred data is damaged: {0}")]
+    #[error("the transferred data is corrupt: {0}")]
     Damaged(&'static str),
-    /// The sender has failed, with this message.
+    /// The sender failed with this message.
     #[error("the sending host failed: {0}")]
     Remote(String),
-    /// The caller has stopped the pass.
+    /// The caller cancelled the pass.
     #[error("the copy was cancelled")]
     Cancelled,
 }
@@ -69,7 +65,7 @@ impl SyncError {
         Self::File { action, path: path.iter().map(|name| OsStr::from_bytes(name)).collect(), source: source.into() }
     }
 
-    /// Whether a disk has no room for the copy.
+    /// Whether the error is caused by a full disk.
     #[must_use]
     pub fn is_disk_full(&self) -> bool {
         let (Self::File { source, .. } | Self::Stream(source)) = self else { return false };

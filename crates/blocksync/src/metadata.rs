@@ -12,10 +12,10 @@ use rustix::io::Errno;
 use crate::AttributeFilter;
 use crate::change::{Attribute, Metadata};
 
-/// The kernel's limit for a value, and for the list of names.
+/// The kernel's size limit for an xattr value and for the list of names.
 const MAX_ATTRIBUTE_BYTES: usize = 64 << 10;
 
-/// A path to exactly the inode of a descriptor, also of a symbolic link that was opened with `O_PATH`.
+/// A path that resolves to exactly the inode of a file descriptor, even a symlink opened with `O_PATH`.
 pub(crate) fn proc_path(file: impl AsFd) -> String {
     format!("/proc/self/fd/{}", file.as_fd().as_raw_fd())
 }
@@ -35,7 +35,7 @@ pub(crate) fn read(file: BorrowedFd<'_>, status: &Stat, filter: AttributeFilter)
         let mut value = Vec::with_capacity(MAX_ATTRIBUTE_BYTES);
         match getxattr(&path, name.as_slice(), rustix::buffer::spare_capacity(&mut value)) {
             Ok(_) => attributes.push(Attribute { name, value }),
-            // Removed meanwhile.
+            // Removed concurrently.
             Err(Errno::NODATA) => {}
             Err(errno) => return Err(errno.into()),
         }
@@ -56,9 +56,9 @@ pub(crate) fn write(file: BorrowedFd<'_>, metadata: &Metadata, filter: Attribute
     if metadata.user == u32::MAX || metadata.group == u32::MAX {
         return Err(Errno::INVAL.into());
     }
-    // First: a new owner clears set-uid and capabilities.
+    // Set the owner first, because chown clears setuid bits and capabilities.
     chownat(file, "", Some(Uid::from_raw(metadata.user)), Some(Gid::from_raw(metadata.group)), AtFlags::EMPTY_PATH)?;
-    // This also removes the ACL that a new file has inherited.
+    // This also removes any ACL that a new file inherited.
     for name in attribute_names(&path, filter)? {
         if metadata.attributes.iter().all(|wanted| wanted.name != name) {
             removexattr(&path, name.as_slice())?;
@@ -71,7 +71,7 @@ pub(crate) fn write(file: BorrowedFd<'_>, metadata: &Metadata, filter: Attribute
     for Attribute { name, value } in metadata.attributes.iter().filter(|attribute| filter(&attribute.name)) {
         match setxattr(&path, name.as_slice(), value, XattrFlags::empty()) {
             Ok(()) => {}
-            // A program breaks without its capabilities.
+            // Losing capabilities would break the program, so that remains an error.
             Err(Errno::OPNOTSUPP | Errno::PERM) if name != b"security.capability" => unsupported += 1,
             Err(errno) => return Err(errno.into()),
         }

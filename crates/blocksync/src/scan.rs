@@ -16,38 +16,38 @@ use crate::metadata::{self, proc_path};
 use crate::stamp::{Stamp, has_reliable_stamps, write_back};
 use crate::{AttributeFilter, BLOCK_BYTES, MAX_DEPTH, SyncError};
 
-/// After a pass of this length little is left for the pause.
+/// A pass this short leaves little work for the pause.
 const SHORT_PASS: Duration = Duration::from_secs(1);
 const MAX_PRE_COPY_PASSES: u32 = 4;
 
-/// Whether the directory changes during a pass.
+/// Whether the directory may change during a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Writers {
-    /// It may. The copy is inconsistent afterwards.
+    /// Writers are running, so the copy is inconsistent afterwards.
     Running,
-    /// It does not, and its writers wait: the pass does not wait for the disk.
+    /// Writers are paused and waiting, so the pass does not wait for writeback.
     Stopped,
 }
 
-/// Reads one directory.
+/// Scans one directory tree.
 pub struct Scanner<'a> {
     /// The directory. Its own metadata is not copied.
     pub root: BorrowedFd<'a>,
-    /// Symbolic links are followed in paths of up to this many names, which no container can change.
+    /// Symlinks are followed in paths up to this depth, which no container can modify.
     pub trusted_depth: usize,
-    /// Selects names by their path, from the root.
+    /// Selects entries by their path relative to the root.
     pub includes: &'a (dyn Fn(&[Vec<u8>]) -> bool + Sync),
     /// Selects extended attributes.
     pub attributes: AttributeFilter,
-    /// Is asked often.
+    /// Polled frequently.
     pub is_cancelled: &'a (dyn Fn() -> bool + Sync),
 }
 
 impl Scanner<'_> {
-    /// Gives the differences to `sink`, and notes them in `index`. `is_last`: no pass follows in this stream.
+    /// Feeds the differences to `sink` and records them in `index`. `is_last` marks the last pass of the stream.
     ///
     /// # Errors
-    /// When a file cannot be read, the sink fails, or it is cancelled.
+    /// Fails if a file cannot be read, the sink fails, or on cancellation.
     pub fn pass(
         &self,
         index: &mut Index,
@@ -61,10 +61,10 @@ impl Scanner<'_> {
         pass.sink.put(Change::End(is_last))
     }
 
-    /// Makes passes beside running writers until a last one would be short, or they get no shorter.
+    /// Runs passes while writers are active, until the final pass would be short or passes stop getting shorter.
     ///
     /// # Errors
-    /// As for [`Scanner::pass`].
+    /// See [`Scanner::pass`].
     pub fn pre_copy(&self, index: &mut Index, sink: &mut dyn Sink) -> Result<(), SyncError> {
         let mut before = Duration::MAX;
         for _ in 0..MAX_PRE_COPY_PASSES {
@@ -84,11 +84,11 @@ struct Pass<'a> {
     scanner: &'a Scanner<'a>,
     sink: &'a mut dyn Sink,
     writers: Writers,
-    /// Of the present entry.
+    /// The path of the current entry.
     path: Vec<Vec<u8>>,
-    /// The number of directories of `path` that the sink knows. It hears nothing of those without changes.
+    /// How many directories of `path` the sink has entered. Directories without changes are never sent.
     entered: usize,
-    /// The first path of each inode with several names, and whether the copy got a new inode for it.
+    /// The first path of each hard-linked inode, and whether the copy got a new inode for it.
     inodes: HashMap<(u64, u64), (Names, bool)>,
 }
 
@@ -104,7 +104,7 @@ pub(crate) fn names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
     for entry in Dir::read_from(directory)? {
         let name = match entry {
             Ok(entry) => entry.file_name().to_bytes().to_vec(),
-            // The directory was removed meanwhile.
+            // The directory was removed concurrently.
             Err(Errno::NOENT) => break,
             Err(errno) => return Err(errno.into()),
         };
@@ -112,7 +112,7 @@ pub(crate) fn names(directory: &OwnedFd) -> io::Result<Vec<Vec<u8>>> {
             names.push(name);
         }
     }
-    // The first name of an inode is the same in each pass. A directory that changes may list a name twice.
+    // Sort so that an inode's first name is the same in every pass. A directory that is changing may list a name twice.
     names.sort_unstable();
     names.dedup();
     Ok(names)
@@ -135,7 +135,7 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Sends a change of the present entry.
+    /// Sends a change for the current entry.
     fn put(&mut self, change: Change) -> Result<(), SyncError> {
         self.enter(self.path.len().saturating_sub(1))?;
         self.sink.put(change)
@@ -146,7 +146,7 @@ impl Pass<'_> {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             names => names.map_err(|error| self.failed("list", error))?,
         };
-        // Removals come first, to make room.
+        // Send removals first to free space.
         for (name, _) in old.extract_if(.., |name, _| names.binary_search(name).is_err()) {
             self.enter(self.path.len())?;
             self.sink.put(Change::Remove(name))?;
@@ -168,7 +168,7 @@ impl Pass<'_> {
         Ok(entries.into_iter().collect())
     }
 
-    /// `None`: it is gone, or a socket.
+    /// `None` if the entry has disappeared or is a socket.
     fn node(&mut self, directory: &OwnedFd, known: Option<Node>) -> Result<Option<Node>, SyncError> {
         let name = self.name();
         if let Some(Node::File(Some(stamp), _) | Node::Special(Some(stamp))) = &known
@@ -282,7 +282,7 @@ impl Pass<'_> {
     }
 }
 
-/// The first `size` bytes of a file. If it shrinks meanwhile, zeros stand for the rest.
+/// The first `size` bytes of a file. If the file shrinks, the rest reads as zeros.
 pub(crate) struct Content<'a> {
     pub file: &'a File,
     pub size: u64,
@@ -291,7 +291,8 @@ pub(crate) struct Content<'a> {
 }
 
 impl Content<'_> {
-    /// The next range with data, in whole blocks. `SEEK_DATA` also waits for a write that has set ctime and still copies its bytes.
+    /// The next block-aligned range that contains data. `SEEK_DATA` also waits for a write that has updated ctime but
+    /// is still copying its bytes.
     fn next_data(&self, from: u64) -> Option<std::ops::Range<u64>> {
         if from >= self.size {
             return None;

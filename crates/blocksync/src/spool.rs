@@ -1,4 +1,4 @@
-//! Keeps the changes of a pause on the local disk, so that the writers do not wait for the network.
+//! Spools the changes made during a pause to local disk, so that the writers do not wait for the network.
 
 use std::fs::File;
 use std::io::{BufWriter, Read as _, Seek as _, Write};
@@ -11,20 +11,20 @@ use crate::change::{Change, Cloned, Encoder, Sink};
 use crate::index::Index;
 use crate::scan::Content;
 
-/// A smaller file is read as quickly as it is cloned.
+/// Smaller files are as fast to read as to clone.
 const MIN_CLONE_BYTES: u64 = 1 << 20;
-/// Each costs a file descriptor.
+/// Each clone holds a file descriptor.
 const MAX_CLONES: usize = 512;
 
 struct Reflink {
-    /// Its blocks belong at this position of the frames.
+    /// The position in the frame stream where its blocks belong.
     position: u64,
     file: File,
     size: u64,
     path: Vec<Vec<u8>>,
 }
 
-/// A sink for one pass. Its files have no names, so a crash leaves nothing.
+/// A sink for one pass. It uses unnamed temporary files, so a crash leaves nothing behind.
 pub struct Spool {
     directory: PathBuf,
     frames: Encoder<BufWriter<File>>,
@@ -32,10 +32,10 @@ pub struct Spool {
 }
 
 impl Spool {
-    /// `directory` should be on the file system of the source, for reflinks.
+    /// `directory` should be on the source's file system, so that reflinks work.
     ///
     /// # Errors
-    /// When it takes no file.
+    /// Fails if a file cannot be created there.
     pub fn new(directory: &Path) -> Result<Self, SyncError> {
         let file = tempfile::tempfile_in(directory).map_err(|source| SyncError::File {
             action: "write to",
@@ -45,10 +45,7 @@ impl Spool {
         Ok(Self { directory: directory.to_owned(), frames: Encoder::new(BufWriter::new(file)), reflinks: Vec::new() })
     }
 
-    /// Sends the pass, and completes its index.
-    ///
-    /// # Errors
-    /// When the disk or `encoder` fails.
+    /// Sends the spooled pass and completes its index.
     pub fn send<W: Write>(self, index: &mut Index, encoder: &mut Encoder<W>) -> Result<(), SyncError> {
         let mut frames =
             self.frames.into_inner().into_inner().map_err(|error| SyncError::Stream(error.into_error()))?;
@@ -57,7 +54,7 @@ impl Spool {
         for Reflink { position, file, size, path } in self.reflinks {
             encoder.copy(&mut (&frames).take(position - sent))?;
             sent = position;
-            let blocks = index.blocks_mut(&path).ok_or(SyncError::Damaged("the index is of another pass"))?;
+            let blocks = index.blocks_mut(&path).ok_or(SyncError::Damaged("the index belongs to a different pass"))?;
             *blocks = Content { file: &file, size, path: &path, is_cancelled: &|| false }.compare(blocks, encoder)?;
         }
         encoder.copy(&mut frames)

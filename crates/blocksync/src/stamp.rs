@@ -1,7 +1,7 @@
-//! Decides from its inode whether a file has changed.
+//! Detects from inode metadata whether a file has changed.
 //!
-//! A write through `mmap` updates ctime only when it hits a clean page. So a stamp counts only if the file's dirty pages were
-//! written back after the stamp was taken and before the content was read.
+//! A write through `mmap` updates ctime only when it hits a clean page. A stamp is therefore valid only if the file's
+//! dirty pages were written back after the stamp was taken and before the content was read.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _};
@@ -9,7 +9,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustix::fs::{Stat, fstatfs};
 
-/// A later change may get the same ctime on a file system with whole seconds, and a direct write may still be in flight.
+/// Minimum age for a reliable stamp. With one-second timestamps a later change may get the same ctime, and a direct
+/// write may still be in flight.
 const MIN_AGE: Duration = Duration::from_millis(1100);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,7 +33,7 @@ impl Stamp {
         }
     }
 
-    /// `None`: the next change might not show in it. `now` is from before `status`.
+    /// `None` if the stamp might miss the next change. `now` must be taken before `status`.
     pub fn reliable(file: impl AsFd, status: &Stat, now: SystemTime) -> Option<Self> {
         let changed = Duration::new(u64::try_from(status.st_ctime).ok()?, u32::try_from(status.st_ctime_nsec).ok()?);
         let is_old = now.duration_since(UNIX_EPOCH + changed).is_ok_and(|age| age >= MIN_AGE);
@@ -40,8 +41,8 @@ impl Stamp {
     }
 }
 
-/// Whether the file system updates ctime at the first write to a mapped page after its writeback. tmpfs does not; of others it is
-/// not known. There every pass reads every file.
+/// Whether the file system updates ctime on the first write to a mapped page after writeback. tmpfs does not, and
+/// others are untested. On those, every pass reads every file.
 pub fn has_reliable_stamps(file: impl AsFd) -> bool {
     // ext4, XFS, btrfs. The type of these numbers differs between architectures.
     const MAGIC: [i128; 3] = [0xef53, 0x5846_5342, 0x9123_683e];
@@ -51,7 +52,7 @@ pub fn has_reliable_stamps(file: impl AsFd) -> bool {
 /// Write-protects the mapped pages of a file. Unlike `fdatasync` it flushes neither the journal nor the disk's cache.
 pub(crate) fn write_back(file: impl AsFd) -> io::Result<()> {
     let flags = libc::SYNC_FILE_RANGE_WAIT_BEFORE | libc::SYNC_FILE_RANGE_WRITE | libc::SYNC_FILE_RANGE_WAIT_AFTER;
-    // SAFETY: the descriptor is open, and the call takes no pointers.
+    // SAFETY: the file descriptor is open, and the call takes no pointers.
     let result = unsafe { libc::sync_file_range(file.as_fd().as_raw_fd(), 0, 0, flags) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

@@ -1,4 +1,4 @@
-//! A copy equals its source after each round, whatever has changed.
+//! A copy must equal its source after each round, for any kind of change.
 #![allow(clippy::unwrap_used)]
 
 use std::collections::{BTreeMap, HashMap};
@@ -73,7 +73,7 @@ impl Pair {
     }
 }
 
-/// Everything that a copy must keep, by path. An inode is named by its first path.
+/// Everything that a copy must preserve, by path. An inode is identified by its first path.
 fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
     fn walk(root: &Path, below: &Path, inodes: &mut HashMap<u64, PathBuf>, found: &mut BTreeMap<PathBuf, String>) {
         let mut names: Vec<_> =
@@ -136,7 +136,7 @@ fn edits() -> impl Strategy<Value = Vec<(&'static str, Edit)>> {
     proptest::collection::vec((path(), edit), 0..12)
 }
 
-/// Edits that do not fit the present tree fail, and are left out.
+/// Edits that do not apply to the current tree fail and are skipped.
 fn edit(root: &Path, edits: &[(&str, Edit)]) {
     for (name, edit) in edits {
         let path = root.join(name);
@@ -187,7 +187,7 @@ proptest! {
     fn a_copy_equals_its_source_after_each_round(
         rounds in proptest::collection::vec((edits(), edits(), any::<bool>(), 0..=100_usize), 1..4),
     ) {
-        // Without the syncs of a disk.
+        // Use tmpfs to avoid the cost of fsync.
         let mut pair = Pair::below(Path::new("/dev/shm"));
         for (before, during, is_index_lost, percent) in rounds {
             edit(&pair.source(), &before);
@@ -208,13 +208,13 @@ proptest! {
     }
 }
 
-/// Only the stamps of older files are used.
+/// Stamps are only trusted once files are old enough.
 fn let_stamps_age() {
     std::thread::sleep(Duration::from_millis(1200));
 }
 
 #[test]
-fn edits_of_files_with_stamps_are_found() {
+fn edits_to_files_with_stamps_are_detected() {
     let mut runner = proptest::test_runner::TestRunner::deterministic();
     let mut random = || proptest::strategy::ValueTree::current(&edits().new_tree(&mut runner).unwrap());
     let (mut pair, trees) = (Pair::new(), (0..100).map(|number| number.to_string()));
@@ -232,7 +232,7 @@ fn edits_of_files_with_stamps_are_found() {
 }
 
 #[test]
-fn a_round_sends_only_changed_blocks_also_without_its_index() {
+fn round_sends_only_changed_blocks_even_without_its_index() {
     let mut pair = Pair::new();
     let file = File::create(pair.source().join("table")).unwrap();
     file.write_all_at(&vec![1; 4 << 20], 0).unwrap();
@@ -261,12 +261,12 @@ fn a_copy_whose_journal_no_longer_fits_is_repaired() {
 }
 
 #[test]
-fn a_second_write_to_a_mapped_page_is_found() {
+fn second_write_to_a_mapped_page_is_detected() {
     let mut pair = Pair::new();
     let file = File::options().read(true).write(true).create_new(true).open(pair.source().join("mapped")).unwrap();
     file.set_len(4096).unwrap();
     let (protection, descriptor) = (libc::PROT_READ | libc::PROT_WRITE, std::os::fd::AsRawFd::as_raw_fd(&file));
-    // SAFETY: a new mapping of one page of the file, which lasts as long as the process.
+    // SAFETY: creates a new one-page mapping of the file, which lives as long as the process.
     let page = unsafe { libc::mmap(std::ptr::null_mut(), 4096, protection, libc::MAP_SHARED, descriptor, 0) };
     assert_ne!(page, libc::MAP_FAILED);
     // SAFETY: the page is mapped and writable.
@@ -304,7 +304,7 @@ fn a_local_copy_follows_its_source() {
 }
 
 #[test]
-fn a_stream_changes_nothing_outside_of_the_copy() {
+fn stream_cannot_modify_anything_outside_the_copy() {
     let frames = |messages: &[&[u8]]| -> Vec<u8> {
         let frame = |message: &&[u8]| {
             [&u32::try_from(message.len()).unwrap().to_le_bytes(), *message, &crc32fast::hash(message).to_le_bytes()]

@@ -1,7 +1,7 @@
-//! Applies a merge to a volume that running containers may use.
+//! Applies a merge to a volume that running containers may be using.
 //!
-//! New content is durable under temporary names before the first rename. After a crash each file is the old or the new one, and the
-//! next merge completes the rest.
+//! New content is made durable under temporary names before the first rename. After a crash each file is either old or
+//! new, and the next merge completes the rest.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io;
@@ -16,9 +16,10 @@ use crate::merge::{Merge, is_database_marker};
 use crate::scan::{Scan, Stamp};
 use crate::{join, split};
 
-/// The prefix of files that are not complete.
+/// Name prefix of incomplete files.
 pub(crate) const TEMPORARY: &str = ".stack-new.";
-/// With more changes one syncfs is faster than an fsync for each, although it waits for the writes of others, too.
+/// Beyond this many changes, one syncfs is faster than individual fsyncs, even though it also waits for unrelated
+/// writes.
 const MAX_FSYNCS: usize = 64;
 
 pub(crate) struct Update<'a> {
@@ -27,7 +28,7 @@ pub(crate) struct Update<'a> {
     pub source: &'a File,
     pub scan: &'a Scan,
     pub merge: &'a Merge,
-    /// A running container has the volume.
+    /// Whether a running container has the volume mounted.
     pub in_use: bool,
 }
 
@@ -51,7 +52,7 @@ impl Place {
         }
     }
 
-    /// The owner of the present entry, else of the directory: new files follow an entrypoint's `chown -R`.
+    /// The owner of the existing entry, or else of the directory, so that new files match an entrypoint's `chown -R`.
     fn owner(&self) -> io::Result<(Option<u32>, Option<u32>)> {
         let metadata = self.metadata()?.map_or_else(|| self.directory.metadata(), Ok)?;
         Ok((Some(metadata.uid()), Some(metadata.gid())))
@@ -91,7 +92,7 @@ impl Update<'_> {
         if self.is_large() {
             nix::unistd::syncfs(self.root)?;
         }
-        // Nothing is added to a directory that looks like a database, so the marker comes last.
+        // Rename database markers last, because nothing is added to a directory that looks like a database.
         staged.sort_by_key(|(path, _)| is_database_marker(split(path).1));
         for (path, temporary) in staged {
             let (from, to) = (Place::of(self.root, &temporary)?, Place::of(self.root, path)?);
@@ -121,7 +122,7 @@ impl Update<'_> {
         Ok(())
     }
 
-    /// A container may have written since the scan. The next attempt then finds a conflict.
+    /// Fails if a container has written since the scan. The next attempt then reports a conflict.
     fn check_unchanged(&self, path: &str, place: &Place) -> io::Result<()> {
         match place.metadata()? {
             Some(metadata) if self.scan.stamps.get(path) != Some(&Stamp::of(&metadata)) => {
@@ -137,13 +138,13 @@ impl Update<'_> {
             return self.check_unchanged(path, &place).and_then(|()| fs::remove_file(&place.path));
         }
         match fs::remove_dir(&place.path) {
-            // It has a mountpoint, or a container has just put a file there.
+            // The directory contains a mountpoint, or a container just created a file in it.
             Err(error) if error.kind() == io::ErrorKind::DirectoryNotEmpty => Ok(()),
             result => result,
         }
     }
 
-    /// Returns whether the entry waits under its temporary name.
+    /// Returns whether the entry was staged under its temporary name.
     fn stage(&self, path: &str, temporary: &str, entry: &Entry) -> io::Result<bool> {
         let place = Place::of(self.root, path)?;
         let (uid, gid) = place.owner()?;
@@ -154,8 +155,8 @@ impl Update<'_> {
                 symlink(target, &link.path).and_then(|()| lchown(&link.path, uid, gid)).map(|()| true)
             }
             Entry::File { mode, size, .. } => {
-                // A bind mount of a file keeps its inode, so after a rename the container's writes would be lost. Programs are
-                // renamed all the same: they must not change while they run.
+                // A bind-mounted file stays tied to its inode, so a rename would lose the container's writes.
+                // Executables are renamed anyway, because they must not change while running.
                 let in_place = self.in_use && path == SINGLE_FILE && mode & 0o111 == 0 && place.metadata()?.is_some();
                 let mut file = if in_place {
                     self.check_unchanged(path, &place)?;

@@ -5,7 +5,7 @@ use std::io;
 
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 
-/// Opens a path of a listing below `root`, without following any symbolic link. It does not block on a FIFO.
+/// Opens a listing path under `root` without following any symlink. Does not block on a FIFO.
 pub(crate) fn open(root: &File, path: &str, flags: OFlag) -> io::Result<File> {
     let how = OpenHow::new()
         .flags(flags | OFlag::O_CLOEXEC | OFlag::O_NONBLOCK | OFlag::O_NOCTTY)
@@ -13,7 +13,7 @@ pub(crate) fn open(root: &File, path: &str, flags: OFlag) -> io::Result<File> {
     Ok(openat2(root, if path.is_empty() { "." } else { path }, how)?.into())
 }
 
-/// Opens a regular file. A container can put a device node in its place, so the type is checked before the real open.
+/// Opens a regular file. A container could replace it with a device node, so the type is checked before the real open.
 pub(crate) fn open_file(root: &File, path: &str, write: bool) -> io::Result<File> {
     let how = OpenHow::new()
         .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
@@ -25,7 +25,7 @@ pub(crate) fn open_file(root: &File, path: &str, write: bool) -> io::Result<File
     File::options().read(!write).write(write).open(path_of(&handle))
 }
 
-/// A path that leads to an open file, whatever happens to its name.
+/// A path that resolves to an open file even if it is renamed.
 pub(crate) fn path_of(file: &File) -> std::path::PathBuf {
     format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)).into()
 }

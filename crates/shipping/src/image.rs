@@ -1,4 +1,4 @@
-//! Shipped files as an OCI image. Its only layer has the listing, and the files below `files/`.
+//! Shipped files as an OCI image. Its only layer contains the listing, and the files under `files/`.
 
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read as _, Write};
@@ -14,11 +14,11 @@ use tar::{EntryType, Header};
 use crate::source::{Source, SourceError, unreadable};
 use crate::{Hashing, beneath, join, split};
 
-/// The directory of the image with the files.
+/// The directory in the image that holds the files.
 pub const FILES: &str = "files";
 const LISTING: &str = "listing.json";
 
-/// The documents of an image whose layer was written.
+/// The documents of a packed image.
 #[derive(Debug)]
 pub struct PackedImage {
     /// The OCI manifest.
@@ -44,7 +44,7 @@ impl Source {
     /// Writes the compressed layer.
     ///
     /// # Errors
-    /// A file cannot be read or differs from the listing, or `layer` refuses.
+    /// Fails if a file cannot be read or differs from the listing, or if writing to `layer` fails.
     pub fn pack(&self, layer: impl Write) -> Result<PackedImage, SourceError> {
         let compressor = zstd::Encoder::new(Hashing::new(layer), 1).map_err(SourceError::Archive)?;
         let mut archive = tar::Builder::new(Hashing::new(compressor));
@@ -74,7 +74,7 @@ impl Source {
 
     fn append(&self, archive: &mut tar::Builder<impl Write>, path: &str, entry: &Entry) -> Result<(), SourceError> {
         let (name, path) = (join(FILES, path), self.path(path));
-        // Real times: web servers derive `ETag` and `Last-Modified` from them.
+        // Keep real mtimes, because web servers derive `ETag` and `Last-Modified` from them.
         let mtime = u64::try_from(fs::symlink_metadata(&path).map_err(unreadable(&path))?.mtime()).unwrap_or(0);
         let written = match entry {
             Entry::Directory { mode } => {
@@ -102,7 +102,7 @@ impl Source {
 #[derive(Debug)]
 pub struct Unpacked {
     pub(crate) files: File,
-    /// The entries below [`FILES`].
+    /// The entries under [`FILES`].
     pub listing: Listing,
 }
 
@@ -110,7 +110,7 @@ impl Unpacked {
     /// Reads the listing of a layer.
     ///
     /// # Errors
-    /// The layer cannot be read, or its listing is not a tree of plain names.
+    /// Fails if the layer cannot be read or its listing is not a tree of plain names.
     pub fn open(layer: &Path) -> io::Result<Self> {
         let root = File::open(layer)?;
         let text = beneath::open_file(&root, LISTING, false).map_err(beneath::at(LISTING))?;
@@ -124,7 +124,7 @@ impl Unpacked {
         Ok(Self { files: beneath::open(&root, FILES, OFlag::O_DIRECTORY)?, listing })
     }
 
-    /// Whether other users can read and execute all that the owner can.
+    /// Whether other users can read and execute everything that the owner can.
     #[must_use]
     pub fn is_world_readable(&self) -> bool {
         self.listing.values().all(|entry| match entry {

@@ -1,7 +1,8 @@
-//! The files of relative mounts, from the client's disk into a volume.
+//! Ships the files of relative mounts from the client's disk into a volume.
 //!
-//! The client lists a path ([`Source`]) and packs it as an image. A host compares three listings: the last shipped one, the new
-//! one, and the content of the volume. It applies only changes that lose nothing that a container wrote ([`VolumeFiles`]).
+//! The client lists a path ([`Source`]) and packs it as an image. A host compares three listings: the previously
+//! shipped one, the new one, and the volume's content. It applies only changes that do not lose anything a container
+//! wrote ([`VolumeFiles`]).
 
 mod apply;
 mod beneath;
@@ -62,12 +63,12 @@ fn join(directory: &str, name: &str) -> String {
     if directory.is_empty() { name.to_owned() } else { format!("{directory}/{name}") }
 }
 
-/// The directory and the name of a path of a listing.
+/// Splits a listing path into directory and name.
 fn split(path: &str) -> (&str, &str) {
     path.rsplit_once('/').unwrap_or(("", path))
 }
 
-/// The directories above a path of a listing, the innermost first.
+/// The ancestors of a listing path, innermost first.
 fn ancestors(path: &str) -> impl Iterator<Item = &str> {
     std::iter::successors(Some(path), |path| (!path.is_empty()).then(|| split(path).0)).skip(1)
 }

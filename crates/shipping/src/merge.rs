@@ -9,15 +9,15 @@ use stack_model::shipping::{Conflict, ConflictKind, Entry, Listing, SINGLE_FILE}
 use crate::source::is_placeholder;
 use crate::{ancestors, split};
 
-/// Files that mark the data directory of PostgreSQL, MySQL or MariaDB, MongoDB, and Redis. A developer's own database is often
-/// in the same `./data`, and one of its files among those of production would corrupt that.
+/// Files that mark a data directory of PostgreSQL, MySQL or MariaDB, MongoDB, or Redis. A developer's local database is
+/// often in the same `./data`, and mixing its files into the production database would corrupt it.
 const DATABASE_MARKERS: [&str; 4] = ["PG_VERSION", "ibdata1", "WiredTiger", "appendonly.aof.manifest"];
 
 pub(crate) fn is_database_marker(name: &str) -> bool {
     DATABASE_MARKERS.contains(&name)
 }
 
-/// SQLite commits to files with these suffixes, and leaves the database file itself unchanged.
+/// SQLite commits to files with these suffixes and leaves the database file itself unchanged.
 const SQLITE_SUFFIXES: [&str; 3] = ["-wal", "-shm", "-journal"];
 
 /// The SQLite database that a file would belong to.
@@ -25,12 +25,12 @@ pub(crate) fn sqlite_database(path: &str) -> Option<&str> {
     SQLITE_SUFFIXES.iter().find_map(|suffix| path.strip_suffix(suffix))
 }
 
-/// Shipped files that are data all the same, and stay when the client no longer has them.
+/// Shipped files that nevertheless count as data, and are kept when the client no longer has them.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Keep<'a> {
-    /// A container wrote them before a client shipped the same content.
+    /// Files that a container wrote before a client shipped the same content.
     pub adopted: &'a BTreeSet<String>,
-    /// The client's directory is an empty place for data.
+    /// Keep everything, because the client's directory is an empty placeholder for data.
     pub all: bool,
 }
 
@@ -43,13 +43,14 @@ pub(crate) struct Merge {
     pub write: Listing,
     pub chmod: BTreeMap<String, u32>,
     pub conflicts: Vec<Conflict>,
-    /// The base of the next merge. It keeps the old entry of a conflict, so that is reported until it is resolved.
+    /// The base for the next merge. It keeps the old entry of a conflict, so that the conflict is reported until it is
+    /// resolved.
     pub base: Listing,
     /// The next [`Keep::adopted`].
     pub adopted: BTreeSet<String>,
 }
 
-/// Owners and modes are no data: entrypoints set them at each start.
+/// Ignores owners and modes, because entrypoints set them on every start.
 fn same_content(one: Option<&Entry>, other: Option<&Entry>) -> bool {
     match (one, other) {
         (None, None) | (Some(Entry::Directory { .. }), Some(Entry::Directory { .. })) => true,
@@ -81,7 +82,7 @@ pub(crate) fn is_written(base: &Listing, found: &Listing) -> bool {
     data(base, found).next().is_some() || base.keys().any(|path| !found.contains_key(path))
 }
 
-/// `base` was shipped last, `desired` is shipped now, and `found` is in the volume.
+/// `base` is the previously shipped listing, `desired` the new one, and `found` the volume's content.
 pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Keep<'_>) -> Merge {
     let mut merge = Merge { base: base.clone(), adopted: keep.adopted.clone(), ..Merge::default() };
     let is_kept = |path: &str| {
@@ -102,7 +103,7 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Ke
     }
     let markers = found.keys().map(|path| split(path)).filter(|(_, name)| is_database_marker(name));
     let databases: BTreeSet<&str> = markers.map(|(path, _)| path).filter(|path| with_data.contains(path)).collect();
-    // Nothing changes below these.
+    // Nothing under these paths is changed.
     let mut blocked: BTreeSet<&str> = BTreeSet::new();
     for path in base.keys().chain(desired.keys()).collect::<BTreeSet<_>>() {
         let (old, new, present) = (base.get(path), desired.get(path), found.get(path));
@@ -135,7 +136,7 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Ke
         } else if present.is_some() && !same_content(present, old) {
             Some((path.as_str(), if old.is_some() { ConflictKind::Modified } else { ConflictKind::Created }))
         } else if with_data.contains(path.as_str()) {
-            // A directory with data stays. That is a conflict only if something else should take its place.
+            // A directory that contains data is kept. That is a conflict only if something else should replace it.
             new.map(|_| (path.as_str(), ConflictKind::Modified))
         } else {
             merge.replace(path, old, desired, found);
@@ -148,7 +149,7 @@ pub(crate) fn merge(base: &Listing, desired: &Listing, found: &Listing, keep: Ke
             merge.base.insert(path.clone(), new.clone());
         }
     }
-    // An entry that is no longer shipped, and stays, belongs to the container from now on.
+    // A kept entry that is no longer shipped belongs to the container from now on.
     merge.base.retain(|path, _| desired.contains_key(path));
     merge.adopted.retain(|path| desired.contains_key(path));
     merge

@@ -1,4 +1,4 @@
-//! Lists a volume as far as shipped files are concerned. The content of a container's own files and directories is not read.
+//! Lists the parts of a volume that concern shipped files. Files and directories created by a container are not read.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{self, File, Metadata};
@@ -14,10 +14,10 @@ use crate::apply::TEMPORARY;
 use crate::merge::{is_database_marker, sqlite_database};
 use crate::{beneath, hash, join};
 
-/// A file can change again within the resolution of its times, so the digest of a younger one is not cached.
+/// A file can change again within the timestamp granularity, so digests of newer files are not cached.
 const TIME_RESOLUTION: Duration = Duration::from_secs(1);
 
-/// Changes with every write: programs cannot set the ctime.
+/// Changes on every write, because programs cannot set the ctime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct Stamp {
     inode: u64,
@@ -31,15 +31,15 @@ impl Stamp {
     }
 }
 
-/// The digests of the last scan.
+/// The digests from the last scan.
 pub(crate) type DigestCache = HashMap<Stamp, Digest>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Scan {
     pub found: Listing,
-    /// Of each entry when it was read, and of mountpoints.
+    /// The stamp of each entry when it was read, and of mountpoints.
     pub stamps: HashMap<String, Stamp>,
-    /// Temporary files of an interrupted update.
+    /// Temporary files left by an interrupted update.
     pub leftovers: Vec<String>,
     pub digests: DigestCache,
 }
@@ -81,7 +81,7 @@ impl Scanner<'_> {
             }
             let is_mountpoint = self.mountpoints.contains(&path);
             if self.versions(&path).next().is_none() && !is_mountpoint {
-                // One is enough to know that the directory has data.
+                // One unknown entry is enough to show that the directory contains data.
                 if !std::mem::replace(&mut has_unknown, true)
                     || is_database_marker(&name)
                     || sqlite_database(&name).is_some()

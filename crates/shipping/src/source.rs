@@ -1,4 +1,4 @@
-//! Lists a file or directory of the client.
+//! Lists a file or directory on the client.
 
 use std::fs::{self, File, Metadata};
 use std::io;
@@ -10,41 +10,35 @@ use stack_model::shipping::{Entry, Listing, MAX_ENTRIES, SINGLE_FILE};
 
 use crate::{hash, join, split};
 
-/// The most bytes of one mount. It stops a mount of a whole home directory early.
+/// Maximum size of one mount. It makes an accidental mount of a whole home directory fail early.
 const MAX_BYTES: u64 = 2 << 30;
-/// Files that only keep a directory in version control.
+/// Files that exist only to keep a directory in version control.
 const PLACEHOLDERS: [&str; 6] = [".DS_Store", ".empty", ".gitignore", ".gitkeep", ".keep", ".placeholder"];
-/// Whiteouts of layers, and our own files in a volume.
+/// Layer whiteouts, and our own files in a volume.
 const RESERVED_PREFIXES: [&str; 3] = [".wh.", SINGLE_FILE, crate::apply::TEMPORARY];
 
-/// Why a path of the client cannot be shipped.
 #[derive(Debug, thiserror::Error)]
 pub enum SourceError {
-    /// The file system refused.
     #[error("cannot read {0}")]
     Read(PathBuf, #[source] io::Error),
-    /// A name that images or listings cannot have.
+    /// A name that images or listings cannot represent.
     #[error("{0} has a reserved name, or its name or link target is not UTF-8")]
     Name(PathBuf),
-    /// Above the limit of entries.
     #[error("it has more than {MAX_ENTRIES} files and directories")]
     TooManyEntries,
-    /// Above the limit of bytes.
-    #[error("it has more than {} GiB", MAX_BYTES >> 30)]
+    #[error("it is larger than {} GiB", MAX_BYTES >> 30)]
     TooLarge,
     /// The content differs from the listing.
-    #[error("{0} changed while it was read")]
+    #[error("{0} changed while being read")]
     Changed(PathBuf),
-    /// The archive could not be written.
     #[error("cannot write the temporary archive")]
     Archive(#[source] io::Error),
 }
 
-/// A file or directory of the client.
+/// A file or directory on the client.
 #[derive(Debug)]
 pub struct Source {
     root: PathBuf,
-    /// Its entries.
     pub listing: Listing,
     /// Sockets, FIFOs and devices, which are not shipped.
     pub skipped: Vec<String>,
@@ -59,10 +53,7 @@ pub(crate) fn unreadable(path: &Path) -> impl Fn(io::Error) -> SourceError {
 }
 
 impl Source {
-    /// Reads all of it. A symbolic link at `root` is followed; links below it stay links, as in a bind mount.
-    ///
-    /// # Errors
-    /// See [`SourceError`].
+    /// Reads the whole tree. A symlink at `root` is followed; symlinks under it are preserved, as in a bind mount.
     pub fn read(root: &Path) -> Result<Self, SourceError> {
         let root = fs::canonicalize(root).map_err(unreadable(root))?;
         let mut source = Self { root, listing: Listing::new(), skipped: Vec::new() };
@@ -120,23 +111,24 @@ impl Source {
     }
 
     pub(crate) fn listing_json(&self) -> Vec<u8> {
-        // Maps with text keys always serialize.
+        // Serializing maps with string keys cannot fail.
         serde_json::to_vec(&self.listing).unwrap_or_default()
     }
 
-    /// The identity of this version of the files.
+    /// Identifies this version of the files.
     #[must_use]
     pub fn digest(&self) -> Digest {
         Digest::of(&self.listing_json())
     }
 
-    /// The size of all files.
+    /// The total size of all files.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.listing.values().map(|entry| if let Entry::File { size, .. } = entry { *size } else { 0 }).sum()
     }
 
-    /// Whether a container finds nothing to read. An empty single file, such as `acme.json`, exists to be written, too.
+    /// Whether the source has no content for a container to read. An empty single file, such as `acme.json`, also
+    /// exists only to be written.
     #[must_use]
     pub fn is_placeholder(&self) -> bool {
         self.listing.iter().all(|(path, entry)| match entry {
@@ -146,7 +138,7 @@ impl Source {
         })
     }
 
-    /// The symbolic links whose targets exist here and are not shipped with them.
+    /// Symlinks whose targets exist locally but are not shipped with them.
     pub fn escaping_links(&self) -> impl Iterator<Item = &str> {
         let links = self.listing.iter().filter(|(_, entry)| matches!(entry, Entry::Symlink { .. }));
         links

@@ -1,4 +1,4 @@
-//! A volume with shipped files, and its record.
+//! A volume with shipped files, and its state record.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -16,20 +16,20 @@ use crate::image::Unpacked;
 use crate::merge::{Keep, is_written, merge};
 use crate::scan::{DigestCache, Scan, Scanner, Stamp};
 
-/// Stored beside the data, and part of its backups and moves.
+/// Stored next to the data, and included in its backups and moves.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Record {
-    /// The digest of the listing that was applied last.
+    /// The digest of the last applied listing.
     version: Option<Digest>,
     /// The shipped version of each entry.
     base: Listing,
-    /// The listing of an update that has begun.
+    /// The listing of an update in progress.
     pending: Listing,
     /// Files that a container wrote before they were shipped.
     adopted: BTreeSet<String>,
     has_conflicts: bool,
-    /// Never reset: the volume is data from the first write on.
+    /// Never reset: the volume counts as data from the first write on.
     written: bool,
     mountpoints: BTreeSet<String>,
 }
@@ -39,23 +39,23 @@ struct Record {
 pub struct Mountpoint {
     /// Relative to the volume.
     pub path: String,
-    /// Otherwise a directory.
+    /// Whether it is a file instead of a directory.
     pub is_file: bool,
 }
 
-/// The shipped files of one volume. All methods block, and the caller serialises them.
+/// The shipped files of one volume. All methods block, and the caller must serialize calls.
 #[derive(Debug)]
 pub struct VolumeFiles {
     data: PathBuf,
     record_path: PathBuf,
     record: Record,
-    /// Of the file that `record` was read from. A restore or removal of the volume replaces that file.
+    /// The stamp of the file that `record` was read from. Restoring or removing the volume replaces that file.
     loaded: Option<Stamp>,
     digests: DigestCache,
 }
 
 impl VolumeFiles {
-    /// `data`: the directory that containers mount. `record`: a file outside of it. Neither has to exist yet.
+    /// `data` is the directory that containers mount, and `record` a file outside it. Neither has to exist yet.
     #[must_use]
     pub fn new(data: PathBuf, record: PathBuf) -> Self {
         Self { data, record_path: record, record: Record::default(), loaded: None, digests: DigestCache::new() }
@@ -69,7 +69,7 @@ impl VolumeFiles {
         if stamp.is_none() {
             self.record = Record::default();
         } else if stamp != self.loaded {
-            // Without a readable record every file counts as a container's, so nothing is lost.
+            // Without a readable record, every file is treated as written by a container, so nothing is lost.
             self.record = serde_json::from_slice(&fs::read(&self.record_path)?).unwrap_or_default();
         }
         self.loaded = stamp;
@@ -88,7 +88,7 @@ impl VolumeFiles {
         Ok(scan)
     }
 
-    /// Opens the data. The part of an interrupted update that took effect counts as shipped.
+    /// Opens the data directory. Changes that an interrupted update already applied count as shipped.
     fn open(&mut self) -> io::Result<File> {
         self.load()?;
         let root = File::open(&self.data)?;
@@ -103,25 +103,23 @@ impl VolumeFiles {
         Ok(root)
     }
 
-    /// Whether this version was applied last. `completely`: and without a conflict.
-    ///
-    /// # Errors
-    /// The record cannot be read.
+    /// Whether this version was the last one applied. With `completely`, it must also have had no conflicts.
     pub fn has_version(&mut self, version: &Digest, completely: bool) -> io::Result<bool> {
         self.load()?;
         Ok(self.record.version.as_ref() == Some(version) && !(completely && self.record.has_conflicts))
     }
 
-    /// Whether the volume stands for a mount of a single file.
+    /// Whether the volume backs a single-file mount.
     #[must_use]
     pub fn is_single_file(&self) -> bool {
         fs::symlink_metadata(self.data.join(SINGLE_FILE)).is_ok_and(|metadata| metadata.is_file())
     }
 
-    /// Whether a container has ever created, changed or removed anything. Otherwise the volume can be made again on any host.
+    /// Whether a container has ever created, changed or removed anything. If not, the volume can be recreated on any
+    /// host.
     ///
     /// # Errors
-    /// The volume cannot be read, or changes during the scan.
+    /// Fails if the volume cannot be read or changes during the scan.
     pub fn is_written(&mut self) -> io::Result<bool> {
         let root = self.open()?;
         if !self.record.written {
@@ -133,19 +131,13 @@ impl VolumeFiles {
         Ok(self.record.written)
     }
 
-    /// Counts the volume as data from now on.
-    ///
-    /// # Errors
-    /// The record cannot be written.
+    /// Marks the volume as containing data from now on.
     pub fn mark_written(&mut self) -> io::Result<()> {
         self.load()?;
         if std::mem::replace(&mut self.record.written, true) { Ok(()) } else { self.save() }
     }
 
-    /// The conflicts that an update would have. Changes nothing.
-    ///
-    /// # Errors
-    /// The volume cannot be read.
+    /// The conflicts that an update would cause. Read-only.
     pub fn conflicts(&mut self, desired: &Listing, is_for_data: bool) -> io::Result<Vec<Conflict>> {
         let root = self.open()?;
         let found = self.scan(&root, desired)?.found;
@@ -153,11 +145,12 @@ impl VolumeFiles {
             .conflicts)
     }
 
-    /// Applies a version of the files. `owner`: user and group of a new volume. `in_use`: a running container has the volume.
-    /// `is_for_data`: as [`stack_model::shipping::RelativeMount::is_for_data`]; no file is removed.
+    /// Applies a version of the files. `owner` is the user and group for a new volume. `in_use` means that a running
+    /// container has the volume mounted. With `is_for_data` (see
+    /// [`stack_model::shipping::RelativeMount::is_for_data`]), no file is removed.
     ///
     /// # Errors
-    /// The file system refuses, or a container writes to a file meanwhile. Another attempt continues the update.
+    /// Fails on an I/O error, or if a container writes to a file concurrently. A retry resumes the update.
     pub fn update(
         &mut self,
         version: &Digest,
@@ -199,10 +192,8 @@ impl VolumeFiles {
         Ok(merge.conflicts)
     }
 
-    /// Creates the targets of nested mounts. The runtime cannot do that in a read-only mount, and they must not count as data.
-    ///
-    /// # Errors
-    /// The file system refuses.
+    /// Creates the targets of nested mounts. The runtime cannot do that in a read-only mount, and they must not count
+    /// as data.
     pub fn make_mountpoints(&mut self, mountpoints: &[Mountpoint]) -> io::Result<()> {
         let root = self.open()?;
         for Mountpoint { path, is_file } in mountpoints {
@@ -211,7 +202,7 @@ impl VolumeFiles {
                 let place = Place::of(&root, part)?;
                 match place.metadata()? {
                     Some(metadata) if metadata.is_dir() => continue,
-                    // Only the runtime can resolve a link, within the container.
+                    // Only the runtime can resolve a symlink, inside the container.
                     Some(_) => break,
                     None => {}
                 }

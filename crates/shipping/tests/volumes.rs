@@ -1,4 +1,4 @@
-//! Real directories are listed, packed, unpacked and merged into a volume.
+//! Lists, packs and unpacks real directories, and merges them into a volume.
 
 #![allow(clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -21,7 +21,7 @@ struct Mount {
 
 impl Mount {
     fn new() -> Self {
-        // In memory: each update waits for the disk several times.
+        // Use tmpfs, because each update syncs several times.
         let scratch = tempfile::tempdir_in("/dev/shm").unwrap();
         let (client, data) = (scratch.path().join("client"), scratch.path().join("data"));
         fs::create_dir(&client).unwrap();
@@ -64,7 +64,7 @@ fn remove(path: &Path) {
     let _missing = fs::remove_file(path).or_else(|_| fs::remove_dir_all(path));
 }
 
-/// Replaces all that is in the way.
+/// Writes a file, replacing anything in its way.
 fn write(root: &Path, path: &str, text: &str) {
     let path = root.join(path);
     path.ancestors().skip(1).filter(|above| above.is_file()).for_each(remove);
@@ -78,7 +78,7 @@ fn chmod(path: &Path, mode: u32) {
 }
 
 #[test]
-fn modes_links_and_empty_directories_arrive() {
+fn modes_links_and_empty_directories_are_shipped() {
     let mut mount = Mount::new();
     write(&mount.client, &format!("bin/{} ü.sh", "long".repeat(40)), "1");
     write(&mount.client, "run.sh", "1");
@@ -93,7 +93,7 @@ fn modes_links_and_empty_directories_arrive() {
 }
 
 #[test]
-fn a_mode_of_the_container_is_no_data_and_survives_an_update() {
+fn mode_set_by_the_container_is_not_data_and_survives_an_update() {
     let mut mount = Mount::new();
     write(&mount.client, "key", "1");
     mount.deploy();
@@ -106,7 +106,7 @@ fn a_mode_of_the_container_is_no_data_and_survives_an_update() {
 }
 
 #[test]
-fn a_conflict_is_named_until_it_is_resolved() {
+fn conflict_is_reported_until_resolved() {
     let mut mount = Mount::new();
     for name in ["both", "client", "container", "deleted"] {
         write(&mount.client, name, "1");
@@ -131,7 +131,7 @@ fn a_conflict_is_named_until_it_is_resolved() {
 }
 
 #[test]
-fn a_database_of_the_client_never_mixes_with_that_of_the_container() {
+fn client_database_never_mixes_with_the_container_database() {
     let mut mount = Mount::new();
     for name in ["pg/PG_VERSION", "pg/base/1", "pg/base/2", "notes"] {
         write(&mount.client, name, "1");
@@ -228,7 +228,7 @@ fn an_interrupted_update_leaves_no_data_and_no_conflict() {
 }
 
 #[test]
-fn mountpoints_are_no_data() {
+fn mountpoints_are_not_data() {
     let mut mount = Mount::new();
     mount.deploy();
     let point = |path: &str, is_file| Mountpoint { path: path.to_owned(), is_file };
@@ -242,7 +242,7 @@ fn mountpoints_are_no_data() {
 }
 
 #[test]
-fn a_source_has_limits_and_an_identity_without_times() {
+fn source_has_limits_and_its_digest_ignores_timestamps() {
     let mount = Mount::new();
     write(&mount.client, "sub/.gitkeep", "");
     let first = Source::read(&mount.client).unwrap();

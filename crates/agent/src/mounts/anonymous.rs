@@ -1,5 +1,5 @@
-//! Anonymous volumes, such as an image's `VOLUME`. As in Compose, the next container of a slot takes them over. They are removed
-//! with the last container that has them.
+//! Anonymous volumes, such as an image's `VOLUME`. As in Compose, a slot's next container inherits them. They are
+//! removed with the last container that uses them.
 
 use stack_engine::Engine;
 use stack_engine::container::{
@@ -11,10 +11,10 @@ use stack_engine::volume::VolumeError;
 use crate::host::StepFailure;
 use crate::translate::{TASK_LABEL, slot_of};
 
-/// The label with the volumes that a container took over, separated by commas.
+/// The label that lists a container's inherited volumes, comma-separated.
 const INHERITED: &str = "stack.inherited-volumes";
 
-/// The anonymous volumes of a container, its own and inherited ones.
+/// A container's own and inherited anonymous volumes.
 pub(crate) fn of(engine: &Engine, container: &Container) -> Vec<ContainerVolume> {
     let inherited = container.config.labels.get(INHERITED).map_or("", String::as_str);
     let mut all = engine.volumes_of(&container.id);
@@ -22,7 +22,7 @@ pub(crate) fn of(engine: &Engine, container: &Container) -> Vec<ContainerVolume>
     all
 }
 
-/// The same without those that no program has seen yet: they must not keep a task on a host that cannot start it.
+/// Like `of`, without volumes that no program has used yet. Those must not pin a task to a host that cannot start it.
 pub(crate) fn in_use(engine: &Engine, container: &Container) -> Vec<ContainerVolume> {
     let has_run = match &container.state {
         ContainerState::Running { .. } | ContainerState::Removing => true,
@@ -34,7 +34,7 @@ pub(crate) fn in_use(engine: &Engine, container: &Container) -> Vec<ContainerVol
     volumes
 }
 
-/// Gives a new container the anonymous volumes that the former containers of its slot have at the same paths.
+/// Gives a new container the anonymous volumes that its slot's previous containers have at the same paths.
 pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerConfig) -> Result<(), StepFailure> {
     config.labels.remove(INHERITED);
     let mut own = volumes(id, config, &super::image_of(engine, config)?.1);
@@ -71,7 +71,7 @@ pub(crate) fn inherit(engine: &Engine, id: &ContainerId, config: &mut ContainerC
     Ok(())
 }
 
-/// Removes the anonymous volumes of a removed container, unless another one has them. Blocking.
+/// Removes a removed container's anonymous volumes, unless another container uses them. Blocks.
 pub(crate) fn release(engine: &Engine, volumes: &[ContainerVolume]) {
     for volume in volumes {
         match engine.remove_volume(&volume.name) {

@@ -1,4 +1,4 @@
-//! Answers a controller that previews the deploy of a relative mount.
+//! Handles a controller's deploy preview for a relative mount.
 
 use std::io;
 use std::os::fd::AsFd as _;
@@ -22,12 +22,12 @@ pub(crate) async fn preview(
 ) -> Result<Json<HostMountPreview>, Refusal> {
     let previewed = volumes.preview(&name, listing, is_for_data).await;
     let (conflicts, is_written) = previewed.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?;
-    // In doubt the user is warned.
+    // When in doubt, warn the user.
     tmpfs.retain(|path| has_data(volumes.engine(), path).unwrap_or(true));
     Ok(Json(HostMountPreview { conflicts, is_written, tmpfs_with_data: tmpfs }))
 }
 
-/// Makes room for a volume that moves here.
+/// Makes room for a volume that is moving here.
 pub(crate) async fn discard(
     State(volumes): State<RelativeVolumes>,
     Path(name): Path<String>,
@@ -35,7 +35,7 @@ pub(crate) async fn discard(
     volumes.discard_unwritten(&name, true).await.map(Json).map_err(|error| Refusal::of(ErrorCode::Internal, &error))
 }
 
-/// The mountpoints of configs are empty, so each used block of the tmpfs is the container's.
+/// Config mountpoints are empty, so any used block of the tmpfs is the container's data.
 fn has_data(engine: &Engine, TaskPath { task, path }: &TaskPath) -> io::Result<bool> {
     let container = task.to_string().parse().ok().and_then(|id| engine.inspect(&id));
     let Some(ContainerState::Running { pid, .. }) = container.map(|container| container.state) else {

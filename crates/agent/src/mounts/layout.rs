@@ -1,4 +1,4 @@
-//! Pure. The relative mounts of a container. A label has them, so restarts and clean-up need no assignment.
+//! Pure. A container's relative mounts. They are stored in a label, so restarts and cleanup need no assignment.
 
 use std::path::Path;
 
@@ -15,7 +15,7 @@ pub(super) struct Backing {
     /// Its name on the host.
     pub volume: String,
     pub mount: RelativeMount,
-    /// The user and group of the container. They own new files, as the user of Compose owns those of a checkout.
+    /// The container's user and group. They own new files, as the Compose user owns the files of a checkout.
     pub owner: (u32, u32),
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub mountpoints: Vec<Mountpoint>,
@@ -40,7 +40,7 @@ fn is_of(mount: &ContainerMount, volume: &str) -> bool {
     matches!(&mount.source, ContainerMountSource::Volume { name: Some(name), .. } if name == volume)
 }
 
-/// The paths below the mounts of a volume, relative to it, with their values.
+/// The paths under a volume's mounts, relative to the volume, with their values.
 pub(super) fn nested<'a, T>(
     config: &ContainerConfig,
     volume: &str,
@@ -54,7 +54,7 @@ pub(super) fn nested<'a, T>(
     outer.flat_map(|outer| targets.iter().filter_map(move |target| below(outer, target))).collect()
 }
 
-/// Mounts the image with the shipped files in place of the volume.
+/// Mounts the image of the shipped files instead of the volume.
 pub(super) fn mount_image(config: &mut ContainerConfig, volume: &str, image: &str, is_file: bool) {
     let subpath = if is_file { format!("{FILES}/{SINGLE_FILE}") } else { FILES.to_owned() };
     for mount in config.mounts.iter_mut().filter(|mount| is_of(mount, volume)) {

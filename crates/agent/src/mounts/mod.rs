@@ -1,4 +1,4 @@
-//! Mounts of tasks whose content outlives one container without a volume of the stack file.
+//! Task mounts whose content outlives a container without being a volume in the stack file.
 
 pub(crate) mod anonymous;
 pub(crate) mod http;

@@ -24,7 +24,7 @@ use crate::host::StepFailure;
 
 const MIN_SCAN_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_SCAN_INTERVAL: Duration = Duration::from_secs(10);
-/// The pause between scans is this multiple of their duration.
+/// The delay between scans is this multiple of their duration.
 const SCAN_PAUSE_FACTOR: u32 = 30;
 
 /// Exclusive access to the shipped files of a volume.
@@ -34,7 +34,7 @@ pub(crate) type Locked = OwnedMutexGuard<VolumeFiles>;
 struct Known {
     volumes: HashMap<String, Arc<tokio::sync::Mutex<VolumeFiles>>>,
     written: HashSet<String>,
-    /// The start of each container after whose end its volumes were scanned.
+    /// For each container, the start after whose exit its volumes were scanned.
     scanned_exits: HashMap<ContainerId, u64>,
 }
 
@@ -61,7 +61,7 @@ const fn is_running(container: &Container) -> bool {
     matches!(container.state, ContainerState::Starting | ContainerState::Running { .. })
 }
 
-/// The newest running container of each volume, with its time of creation.
+/// The newest running container of each volume, with its creation time.
 fn newest_users(containers: &[Container]) -> BTreeMap<String, (u64, Backing)> {
     let mut running: Vec<&Container> = containers.iter().filter(|container| is_running(container)).collect();
     running.sort_by_key(|container| container.created_at);
@@ -73,7 +73,7 @@ fn newest_users(containers: &[Container]) -> BTreeMap<String, (u64, Backing)> {
 }
 
 impl RelativeVolumes {
-    /// One for each engine: it has the locks.
+    /// Create only one per engine, since it owns the locks.
     #[must_use]
     pub fn new(engine: Engine) -> Self {
         Self { engine, known: Arc::default() }
@@ -94,7 +94,7 @@ impl RelativeVolumes {
         Ok(files.lock_owned().await)
     }
 
-    /// Gets the images with the shipped files of a task from other hosts.
+    /// Fetches the images of a task's shipped files from other hosts.
     pub(crate) async fn pull(&self, spec: &TaskSpec) -> Result<(), StepFailure> {
         for mount in spec.container.relative_mounts.values() {
             if let Some(files) = mount.shipped() {
@@ -127,7 +127,7 @@ impl RelativeVolumes {
         .await
     }
 
-    /// The ids of a container's user. An unknown name fails the start, with a better message.
+    /// The ids of a container's user. An unknown name is left to the start, which reports a better error.
     async fn owner(&self, image: Digest, user: String) -> io::Result<(u32, u32)> {
         if user.is_empty() {
             return Ok((0, 0));
@@ -141,7 +141,7 @@ impl RelativeVolumes {
         .await
     }
 
-    /// Fills the volumes of a new container, and completes its mounts.
+    /// Populates a new container's volumes and completes its mounts.
     pub(crate) async fn configure(&self, spec: &TaskSpec, config: &mut ContainerConfig) -> Result<(), StepFailure> {
         let mut backings = Vec::new();
         if !spec.container.relative_mounts.is_empty() {
@@ -171,14 +171,14 @@ impl RelativeVolumes {
         Ok(())
     }
 
-    /// Returns whether the mount needs its volume. Files that no service can write come straight from their image: each version
-    /// of a service then has its own, and nothing is copied.
+    /// Returns whether the mount needs its volume. Files that no service can write are mounted straight from their
+    /// image, so each service version has its own and nothing is copied.
     async fn attach(&self, backing: &Backing, config: &mut ContainerConfig, of_image: &[String]) -> io::Result<bool> {
         let Backing { volume, mount, owner, .. } = backing;
         if let Some(shipped) = mount.shipped()
             && !mount.writable
             && layout::is_read_only(config, volume)
-            // Other runtimes cannot mount a part of an image.
+            // External runtimes cannot mount an image subpath.
 && config.runtime.is_none()
             && self.engine.volumes().inspect(volume).is_err()
             && layout::nested(config, volume, &targets(config, of_image)).is_empty()
@@ -194,7 +194,8 @@ impl RelativeVolumes {
         Ok(true)
     }
 
-    /// Gives a volume the files of a container. `retry_conflicts`: merge the same version again if it had conflicts.
+    /// Updates a volume to a container's shipped files. `retry_conflicts` merges the same version again if it had
+    /// conflicts.
     async fn update(&self, mut files: Locked, backing: &Backing, retry_conflicts: bool) -> io::Result<Locked> {
         let Backing { volume, mount, owner, mountpoints } = backing.clone();
         let outdated = match mount.shipped() {
@@ -227,7 +228,7 @@ impl RelativeVolumes {
         .await
     }
 
-    /// Gives the volumes the files of a container that starts. The caller keeps the locks until it runs.
+    /// Updates the volumes to a starting container's shipped files. The caller holds the locks until it is running.
     pub(crate) async fn before_start(&self, id: &ContainerId) -> Result<Vec<Locked>, StepFailure> {
         let mut locks = Vec::new();
         let Some(container) = self.engine.inspect(id) else { return Ok(locks) };
@@ -251,8 +252,8 @@ impl RelativeVolumes {
         Ok(blocking(move || files.is_written()).await? && self.known().written.insert(volume.to_owned()))
     }
 
-    /// The volumes of a container that hold data. The answer for an ended container is exact, because the leader places its
-    /// successor by it, and programs write at their shutdown.
+    /// A container's volumes that hold data. The result for an exited container is exact, because the leader uses it to
+    /// place the successor, and programs write during shutdown.
     pub(crate) async fn written(&self, container: &Container) -> BTreeSet<String> {
         let mut volumes: BTreeSet<String> =
             layout::read(&container.config).into_iter().map(|backing| backing.volume).collect();
@@ -260,7 +261,7 @@ impl RelativeVolumes {
             let scanned = self.known().scanned_exits.insert(container.id.clone(), container.starts);
             for volume in volumes.iter().filter(|_| scanned != Some(container.starts)) {
                 if let Err(error) = self.scan(volume).await {
-                    tracing::warn!(volume, %error, "cannot scan a volume: it counts as written");
+                    tracing::warn!(volume, %error, "cannot scan a volume; assuming that it was written to");
                     self.known().written.insert(volume.clone());
                 }
             }
@@ -270,12 +271,12 @@ impl RelativeVolumes {
         volumes
     }
 
-    /// Follows the running containers until `stop`. Wakes the reconcile loop after a first write.
+    /// Tracks the running containers until `stop`. Wakes the reconcile loop after a first write.
     pub async fn run(self, wake: Arc<Notify>, stop: CancellationToken) {
         let mut is_first = true;
         loop {
             let mut scanning = Duration::ZERO;
-            // Hosts without such volumes do not list their containers.
+            // Skip listing containers on hosts without such volumes.
             let has_any = std::mem::take(&mut is_first) || !self.known().volumes.is_empty();
             let users = if has_any { newest_users(&self.engine.list()) } else { BTreeMap::new() };
             for (volume, (_, backing)) in users {
@@ -328,7 +329,8 @@ impl RelativeVolumes {
         .await
     }
 
-    /// Removes a volume that has only unchanged shipped files. `ignore_ended`: also if ended containers have it.
+    /// Removes a volume that only has unchanged shipped files. With `ignore_ended`, exited containers that use it do
+    /// not prevent that.
     pub(crate) async fn discard_unwritten(&self, volume: &str, ignore_ended: bool) -> io::Result<()> {
         let (_, record) = self.engine.volumes().shipped_paths(volume).map_err(other)?;
         if !record.exists() {
@@ -343,7 +345,7 @@ impl RelativeVolumes {
             };
             let users = engine.volume_users().remove(&volume).unwrap_or_default();
             let is_unused = users.iter().all(|id| ignore_ended && has_ended(id));
-            // A restored or moved volume is data, whatever it holds.
+            // A restored or moved volume always counts as data.
             let is_made_here = engine.volumes().inspect(&volume).is_ok_and(|found| found.generation == 0);
             if is_unused && is_made_here && !files.is_written()? {
                 engine.volumes().remove(&volume, Vec::new()).map_err(other)?;

@@ -1,4 +1,4 @@
-//! Copies of volumes by changed blocks: standby copies, moves, and the local copy from which a backup is written.
+//! Incremental block-level volume copies: standby copies, moves, and the local copy from which a backup is written.
 
 pub(crate) mod receiver;
 pub(crate) mod sender;
@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::http::Refusal;
 
-/// A copy leaves a tenth of the disk free, and at most this much.
+/// A copy leaves a tenth of the disk free, capped at this size.
 const MAX_RESERVE_BYTES: u64 = 5 << 30;
 
 /// Why a copy failed.
@@ -55,18 +55,18 @@ impl From<CopyError> for Refusal {
     }
 }
 
-/// Fails when a copy is about to take space that the services of this host may need.
+/// Fails if a copy is about to use space that this host's services may need.
 fn check_reserve(directory: &Path) -> io::Result<()> {
     let disk = nix::sys::statvfs::statvfs(directory)?;
     let reserve = (disk.blocks() / 10).min(MAX_RESERVE_BYTES / disk.fragment_size().max(1));
     if disk.blocks_available() < reserve || disk.files_available() < disk.files() / 10 {
-        let message = "the disk is nearly full: a copy leaves a tenth of it free, or 5 GiB";
+        let message = "the disk is nearly full: a copy must leave a tenth of it, or 5 GiB, free";
         return Err(io::Error::new(io::ErrorKind::StorageFull, message));
     }
     Ok(())
 }
 
-/// Runs blocking work, and cancels it when the caller goes away.
+/// Runs blocking work, and cancels it if the caller is dropped.
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce(CancellationToken) -> Result<T, CopyError> + Send + 'static,
 ) -> Result<T, CopyError> {
@@ -75,7 +75,7 @@ async fn blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(move || work(cancelled)).await.unwrap_or(Err(VolumeDataError::Interrupted.into()))
 }
 
-/// Volumes of this host that are read together. Its methods block.
+/// Local volumes that are read together. Its methods block.
 struct Source<'a> {
     engine: &'a Engine,
     names: &'a [String],
@@ -110,7 +110,7 @@ impl Source<'_> {
         self.scan(&|| false, |scanner| scanner.pre_copy(index, sink))
     }
 
-    /// The last pass, with paused containers. `check` runs before and after it. Returns the length of the pause.
+    /// The final pass, with the containers paused. `check` runs before and after it. Returns the pause duration.
     fn paused_pass(
         &self,
         index: &mut Index,

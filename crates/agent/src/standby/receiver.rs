@@ -1,4 +1,4 @@
-//! Updates, promotes and ends the copies of this host, as controllers ask.
+//! Updates, promotes and releases this host's copies on request from controllers.
 
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read};
@@ -34,7 +34,7 @@ pub(crate) struct Receiver {
     locks: NamedLocks,
 }
 
-/// A locked copy. Blocking work keeps the lock until it has ended, also if its request has not.
+/// A locked copy. Blocking work holds the lock until it finishes, even if its request is cancelled.
 #[derive(Clone)]
 struct Locked {
     engine: Engine,
@@ -42,10 +42,10 @@ struct Locked {
     _guard: std::sync::Arc<OwnedMutexGuard<()>>,
 }
 
-/// Ends a standby round before it fills the disk.
+/// Aborts a standby round before it fills the disk.
 struct Guarded<'a, R> {
     reader: R,
-    /// `None` for a move, which an operator has asked for.
+    /// `None` for a move, which an operator requested explicitly.
     directory: Option<&'a std::path::Path>,
 }
 
@@ -95,7 +95,8 @@ impl Receiver {
             match request.generation {
                 Some(generation) if generation == present.generation => has_arrived = true,
                 None if !is_newer => {}
-                // Also a late round of a former leader, from the host before a move or promotion.
+                // This also rejects a late round from a previous leader, sent by the source from before a move or
+                // promotion.
                 Some(_) | None => return Err(VolumeDataError::Taken { name: name.clone() }),
             }
         }
@@ -141,7 +142,7 @@ impl Receiver {
             }
             let received = stored.destination.receive_in_place(&mut reader, &record);
             if received.as_ref().is_err_and(SyncError::is_disk_full) {
-                // The services of this host need the space more.
+                // This host's services take priority for the space.
                 stored.remove()?;
             }
             Ok(received?)
@@ -154,7 +155,7 @@ impl Receiver {
     }
 }
 
-/// Returns the record of the copy that the round updates. Other data than that of the round's volumes is never overwritten.
+/// Returns the record of the copy that the round updates. Never overwrites data of volumes other than the round's.
 fn prepare(stored: &Stored<'_>, next: &StandbyRecord) -> Result<Option<StandbyRecord>, CopyError> {
     let is_other = |former: &StandbyRecord| {
         former.volumes.iter().any(|(name, copied)| {
@@ -169,7 +170,7 @@ fn prepare(stored: &Stored<'_>, next: &StandbyRecord) -> Result<Option<StandbyRe
     }
     match stored.destination.recover() {
         Err(error) if !error.is_disk_full() => {
-            tracing::warn!(error = stack_faults::full_text(&error), "a standby copy is damaged, and is compared anew");
+            tracing::warn!(error = stack_faults::full_text(&error), "a standby copy is damaged; comparing it in full");
             stored.destination.invalidate()?;
             Ok(stored.destination.recover().map(|()| None)?)
         }
@@ -213,7 +214,7 @@ pub(crate) async fn release(
         if stored.reported()? != copy {
             return Ok(false);
         }
-        // Without a time in the report it may be the rest of an interrupted `set_aside`.
+        // Without a time in the report, it may be left over from an interrupted `set_aside`.
         if keep_data || copy.taken_at.is_none() { stored.set_aside() } else { stored.remove() }.map(|()| true)
     });
     if released.await? { Ok(Json(())) } else { Err(Refusal::new(ErrorCode::Conflict, "the copy has changed")) }

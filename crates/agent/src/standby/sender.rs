@@ -1,4 +1,4 @@
-//! Sends the changes of volumes to the host with their copy.
+//! Sends volume changes to the host that has their copy.
 
 use std::collections::{BTreeMap, HashMap};
 use std::io::{BufReader, Write};
@@ -32,12 +32,12 @@ const OFFER_TIMEOUT: Duration = Duration::from_secs(600);
 /// An index is dropped this long after its next round was due.
 const INDEX_GRACE: Duration = Duration::from_secs(900);
 
-/// After this time the other host reads its copy again, so that damage there is repaired.
+/// After this time, the other host rereads its copy, so that corruption there is repaired.
 const MAX_INDEX_AGE: Duration = Duration::from_secs(24 * 3600);
 
 struct Offer {
     copy: String,
-    /// With the identities that were offered.
+    /// Includes the offered identities.
     request: OfferRoundRequest,
     until: Instant,
 }
@@ -54,7 +54,7 @@ struct CachedIndex {
 struct Rounds {
     /// By round.
     offers: HashMap<u64, Offer>,
-    /// By the name and host of the copy. Without one, that host reads its copy and sends the index.
+    /// By the copy's name and host. On a miss, that host reads its copy and sends the index.
     indexes: HashMap<(String, NodeId), CachedIndex>,
 }
 
@@ -79,7 +79,7 @@ pub(crate) async fn offer(
     Ok(Json(RoundOffer { volumes, base }))
 }
 
-/// Each offer is good for one request of one host.
+/// Each offer is valid for one request from one host.
 pub(crate) async fn changes(
     State(sender): State<Sender>,
     Extension(Asker(asker)): Extension<Asker>,
@@ -92,12 +92,12 @@ pub(crate) async fn changes(
         let is_meant = |offer: &Offer| offer.copy == copy && offer.request.to == asker && offer.until > Instant::now();
         let offer = if rounds.offers.get(&round).is_some_and(is_meant) { rounds.offers.remove(&round) } else { None };
         let forbidden =
-            || Refusal::new(ErrorCode::Forbidden, format!("volume `{copy}` is not offered to host {asker}"));
+            || Refusal::new(ErrorCode::Forbidden, format!("volume `{copy}` was not offered to host {asker}"));
         (offer.ok_or_else(forbidden)?, rounds.indexes.remove(&(copy.clone(), asker)))
     };
     let (index, verified_at) = match (base, cached) {
         (Some(base), Some(cached)) if cached.round == base => (cached.index, cached.verified_at),
-        (Some(_), _) => return Err(Refusal::new(ErrorCode::Conflict, "another round came between")),
+        (Some(_), _) => return Err(Refusal::new(ErrorCode::Conflict, "another round intervened")),
         (None, _) => {
             let (writer, index) = channel();
             let read = blocking(move |_| Ok(Index::read(&mut BufReader::new(index))?));
@@ -112,18 +112,18 @@ pub(crate) async fn changes(
         match sender.send(&offer.request, index, &mut encoder, &cancelled) {
             Ok((index, pause)) => {
                 let (bytes, pause_ms) = (encoder.written(), pause.as_millis());
-                tracing::info!(copy = offer.copy, to = %asker, bytes, pause_ms, "changes of volumes are sent");
+                tracing::info!(copy = offer.copy, to = %asker, bytes, pause_ms, "sent volume changes");
                 sender.cache(offer, index, verified_at);
             }
             Err(error) => {
-                tracing::warn!(copy = offer.copy, error = full_text(&error), "changes of volumes are not sent");
-                // The receiver notices a stream without an end by itself.
+                tracing::warn!(copy = offer.copy, error = full_text(&error), "could not send volume changes");
+                // The receiver detects a truncated stream on its own.
                 let _ = encoder.fail(full_text(&error));
             }
         }
         let _ = writer.finish();
     });
-    // A long pass may send nothing, so it would not notice by itself that the receiver is gone.
+    // A long pass may send nothing, and would otherwise not notice that the receiver is gone.
     Ok(Body::from_stream(stream.inspect(move |_| {
         let _ = &guard;
     })))
@@ -153,7 +153,8 @@ impl Sender {
         expected.iter().map(offered).collect()
     }
 
-    /// The receiver has chosen by the offered ids whether it may overwrite its copy.
+    /// Checks that the volumes still have the offered ids, which the receiver used to decide whether it may overwrite
+    /// its copy.
     fn check_offered(&self, offered: &BTreeMap<String, VolumeIdentity>) -> Result<(), CopyError> {
         let found = self.volumes(offered)?;
         let other =
@@ -161,7 +162,7 @@ impl Sender {
         other.map_or(Ok(()), |((name, _), _)| Err(CopyError::OtherVolume(name)))
     }
 
-    /// Returns the new index and the length of the pause.
+    /// Returns the new index and the pause duration.
     fn send(
         &self,
         request: &OfferRoundRequest,

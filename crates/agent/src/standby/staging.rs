@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 use super::{CopyError, Source, blocking, check_reserve};
 use crate::http::Refusal;
 
-/// The free space is read again after this many changes, of at most 256 KiB each.
+/// Free space is rechecked after this many changes, of at most 256 KiB each.
 const CHANGES_PER_CHECK: u32 = 16;
 
-/// The copy must not fill the disk under the service that it backs up.
+/// Keeps the copy from filling the disk of the service that it backs up.
 struct Guarded<'a> {
     applier: Applier,
     directory: &'a Path,
@@ -47,7 +47,7 @@ pub(crate) async fn archive(engine: &Engine, name: &str, form: Form) -> Result<A
         Err(CopyError::Sync(error)) if error.is_disk_full() => {
             tracing::warn!(
                 volume = name,
-                "the disk has no room for a copy: containers are paused for the whole backup"
+                "not enough disk space for a copy; pausing the containers for the whole backup"
             );
         }
         Err(error) => return Err(error.into()),
@@ -55,7 +55,7 @@ pub(crate) async fn archive(engine: &Engine, name: &str, form: Form) -> Result<A
     Ok(engine.archive_volume(name, Consistency::Paused, form).await.map_err(CopyError::from)?)
 }
 
-/// `None`: a copy would not shorten the pause.
+/// Returns `None` if a copy would not shorten the pause.
 fn stage(
     engine: &Engine,
     name: String,
@@ -74,7 +74,7 @@ fn stage(
     let is_same = || engine.volumes().inspect(&name).is_ok_and(|volume| volume.id() == id);
     let check = || if is_same() { Ok(()) } else { Err(CopyError::OtherVolume(name.clone())) };
     let pause = source.paused_pass(&mut index, &mut sink, Duration::MAX, check)?;
-    tracing::info!(volume = name, pause_ms = pause.as_millis(), "a volume is copied for a backup");
+    tracing::info!(volume = name, pause_ms = pause.as_millis(), "copied a volume for a backup");
     if cancelled.is_cancelled() {
         return Err(VolumeDataError::Interrupted.into());
     }

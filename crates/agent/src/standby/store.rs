@@ -26,14 +26,14 @@ pub(super) struct StandbyRecord {
     pub taken_at: Option<Timestamp>,
 }
 
-/// One copy. The caller has its lock.
+/// One copy. The caller holds its lock.
 pub(super) struct Stored<'a> {
     volumes: &'a Volumes,
     directory: PathBuf,
     pub destination: Destination,
 }
 
-/// All copies, for the report of this host.
+/// All copies, for this host's report.
 pub(crate) fn list(volumes: &Volumes) -> BTreeMap<String, StandbyCopy> {
     let entries = std::fs::read_dir(volumes.root().join(DIRECTORY)).into_iter().flatten().flatten();
     let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
@@ -51,7 +51,7 @@ impl<'a> Stored<'a> {
         Ok(self.destination.record()?.map(|record| serde_json::from_slice(&record)).transpose()?)
     }
 
-    /// The record, unless a crash has interrupted a promotion that took some of the volumes.
+    /// The record, unless a crash interrupted a promotion that had already moved some of the volumes.
     pub fn intact_record(&self) -> io::Result<Option<StandbyRecord>> {
         let has_all = |record: &StandbyRecord| {
             self.destination.has_journal()
@@ -67,7 +67,7 @@ impl<'a> Stored<'a> {
     }
 
     pub fn remove(&self) -> Result<(), CopyError> {
-        // A crash must not leave a part of the data with its record.
+        // A crash must not leave partial data with a valid record.
         let trash = self.volumes.scratch_directory()?;
         match std::fs::rename(&self.directory, trash.path().join(DIRECTORY)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -86,14 +86,14 @@ impl<'a> Stored<'a> {
                     (self.destination.data().join(&name), format!("{name:.170}.standby-{}", time.0));
                 if directory.join("_data").exists() {
                     self.volumes.adopt(&aside, &directory, &volume.labels, None, 0)?;
-                    tracing::warn!(volume = name, aside, "the standby copy of a former volume is set aside");
+                    tracing::warn!(volume = name, aside, "set aside the standby copy of a previous volume");
                 }
             }
         }
         self.remove()
     }
 
-    /// Makes the copy the volumes of this host. It can be repeated after a crash.
+    /// Promotes the copy to this host's volumes. Safe to repeat after a crash.
     pub fn promote(&self, engine: &Engine, names: &BTreeSet<String>, generation: u64) -> Result<(), CopyError> {
         let mut has_promoted = false;
         for name in names {
@@ -118,7 +118,7 @@ impl<'a> Stored<'a> {
             self.volumes.adopt(name, &directory, &volume.labels, volume.identity.id, generation)?;
             has_promoted = true;
         }
-        // After a late repetition the copy may be a new one.
+        // On a late retry, the copy may be a new one.
         if has_promoted { self.remove() } else { Ok(()) }
     }
 }

@@ -1,4 +1,4 @@
-//! Reads a backup from a bucket. A download that breaks off continues where it ended.
+//! Downloads a backup from a bucket, resuming after interruptions.
 
 use std::io;
 
@@ -18,12 +18,12 @@ struct Download {
     object: String,
     response: Option<Response>,
     offset: u64,
-    /// All parts must be of one object.
+    /// Ensures that all ranges come from the same object.
     etag: Option<HeaderValue>,
 }
 
 fn transport(error: reqwest::Error) -> BucketError {
-    // The URL has a signature.
+    // Strip the URL, which contains a signature.
     BucketError::Transport { action: ACTION, source: error.without_url() }
 }
 

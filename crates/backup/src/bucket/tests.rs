@@ -1,4 +1,4 @@
-//! The client against a scripted server, for responses that a real one gives too rarely.
+//! Tests the client against a scripted server, for responses that a real one rarely sends.
 
 use std::sync::{Arc, Mutex};
 
@@ -10,7 +10,7 @@ use super::*;
 const BEGUN: &str = r#"<InitiateMultipartUploadResult xmlns="http://s3.amazonaws.com/doc/2006-03-01/"><UploadId>1</UploadId></InitiateMultipartUploadResult>"#;
 const COMPLETED: &str = "<CompleteMultipartUploadResult/>";
 
-/// A bucket whose server gives these responses in order and then none, and the heads of the requests, in lower case.
+/// A bucket whose server sends these responses in order and then hangs. Also returns the lowercased request heads.
 async fn scripted(script: Vec<(u16, &'static str)>) -> (Bucket, Arc<Mutex<Vec<String>>>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Some(format!("http://{}", listener.local_addr().unwrap()));
@@ -65,7 +65,7 @@ async fn an_upload_has_checksums_and_is_retried_after_temporary_errors() {
         (200, ""),
         (200, ""),
         (200, "<Error><Code>InternalError</Code></Error>"),
-        // A completion that says nothing is none.
+        // An empty completion response does not count as success.
         (200, " "),
         (200, COMPLETED),
     ])
@@ -96,7 +96,7 @@ async fn a_server_that_never_responds_is_an_error() {
 }
 
 #[tokio::test]
-async fn a_download_continues_where_it_broke_off() {
+async fn interrupted_download_resumes() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = Some(format!("http://{}", listener.local_addr().unwrap()));
     let server = tokio::spawn(async move {
