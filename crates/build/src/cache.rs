@@ -1,5 +1,5 @@
-//! Results of earlier builds: pins `build/KEY/TIME/ID` of the image store. The key is a digest of what a step does and of what it
-//! reads. The id stands for the result in the keys of later steps.
+//! The build cache, stored as `build/KEY/TIME/ID` pins in the image store. The key is a digest of a step's operation
+//! and inputs. The id represents the result in the keys of later steps.
 
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -15,25 +15,25 @@ use crate::cache_mounts::{self, Used};
 use crate::error::BuildError;
 
 const PREFIX: &str = "build/";
-/// Resolution of the last use of a step, in seconds.
+/// Granularity of a step's last-used time, in seconds.
 const TOUCH: u64 = 60;
-/// The time from a new result to its write. Others join it.
+/// Delay before new results are written to disk, so that writes are batched.
 const SETTLE: Duration = Duration::from_millis(200);
 
-/// The cache of a host. Clones are the same cache.
+/// A host's build cache. Clones share the same state.
 #[derive(Clone)]
 pub struct Cache {
     images: ImageStore,
-    /// The directories of cache mounts.
+    /// The parent directory of cache mounts.
     pub mounts: PathBuf,
     shared: Arc<Shared>,
 }
 
 #[derive(Default)]
 struct Shared {
-    /// Pins that running builds use, with the number of uses.
+    /// Reference counts of the pins used by running builds.
     used: Mutex<HashMap<String, usize>>,
-    /// Whether new results will be written to the disk.
+    /// Whether a write of new results is scheduled.
     settles: AtomicBool,
     /// The generations of cache mounts that `--no-cache` has reset, by id.
     generations: Mutex<HashMap<String, u64>>,
@@ -44,45 +44,44 @@ struct Shared {
 /// A step in the cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Cached {
-    /// The name of its pin.
+    /// The pin name.
     pub name: String,
-    /// What it does.
     pub description: String,
-    /// The bytes of its layer, packed and unpacked.
+    /// Size of its layer, compressed plus unpacked.
     pub bytes: u64,
-    /// When it was last used, in seconds since 1970.
+    /// Last use, in Unix seconds.
     pub used_at: u64,
     /// Whether a running build uses it.
     pub in_use: bool,
 }
 
 impl Cached {
-    /// Its type, as BuildKit names it.
+    /// The record type, using BuildKit's names.
     #[must_use]
     pub fn kind(&self) -> &'static str {
         if self.name.starts_with(cache_mounts::PREFIX) { "exec.cachemount" } else { "regular" }
     }
 }
 
-/// A result on this host.
+/// A locally stored result.
 pub struct Stored {
     pub hold: Hold,
-    /// The manifest of its image.
+    /// The manifest digest of its image.
     pub image: Digest,
-    /// Stands for it in the keys of later steps.
+    /// Represents this result in the keys of later steps.
     pub id: Digest,
 }
 
-/// What a prune removed.
+/// The result of a prune.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Pruned {
-    /// The names of the pins.
+    /// Names of the removed pins.
     pub names: Vec<String>,
-    /// The freed bytes.
+    /// Number of bytes freed.
     pub bytes: u64,
 }
 
-/// Keeps a step in the cache.
+/// Guard that protects a cached step from pruning.
 pub struct Hold {
     shared: Arc<Shared>,
     pub(crate) pin: String,
@@ -101,7 +100,7 @@ impl Drop for Hold {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change is a single one, so a panic elsewhere leaves the value whole.
+    // Ignore poisoning: a panic cannot leave the value inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -110,7 +109,7 @@ fn since_epoch() -> Duration {
 }
 
 impl Cache {
-    /// `mounts`: the directory for those of cache mounts.
+    /// `mounts` is the parent directory of cache mounts.
     pub fn new(images: ImageStore, mounts: PathBuf) -> Self {
         Self { images, mounts, shared: Arc::default() }
     }
@@ -120,7 +119,7 @@ impl Cache {
         on_disk.chain(locked(&self.shared.generations).get(id).copied()).max().unwrap_or_default()
     }
 
-    /// Keeps the directory of a cache mount. `initial`: the digest of its first owner, mode and files.
+    /// Acquires the directory of a cache mount. `initial` is the digest of its initial owner, mode and files.
     pub fn mount(&self, id: &str, initial: &Digest) -> Used {
         let mut used = locked(&self.shared.used);
         let key = cache_mounts::key(id, self.generation(id), initial);
@@ -128,7 +127,7 @@ impl Cache {
         Used { path: self.mounts.join(key), id: id.to_owned(), _hold: hold }
     }
 
-    /// Gives later steps new directories for a cache mount. Running steps keep theirs. Blocking.
+    /// Resets a cache mount, so that later steps get new directories. Running steps keep theirs. Blocking.
     pub fn reset_mount(&self, id: &str) -> std::io::Result<()> {
         let used = locked(&self.shared.used);
         let next = self.generation(id) + 1;
@@ -140,7 +139,7 @@ impl Cache {
         unused.iter().try_for_each(|(_, key)| cache_mounts::remove(&self.mounts, key))
     }
 
-    /// Waits until no other build makes the step with this key.
+    /// Waits until no other build is running the step with this key.
     pub async fn turn(&self, key: &Digest) -> tokio::sync::OwnedMutexGuard<()> {
         let lock = {
             let mut keys = locked(&self.shared.keys);
@@ -157,9 +156,9 @@ impl Cache {
         Hold { shared: Arc::clone(&self.shared), pin }
     }
 
-    /// A name for a new result. It is held.
+    /// Allocates and holds a pin name for a new result.
     pub fn name(&self, key: &Digest, id: &Digest) -> Hold {
-        // The newest result of a key has the last name.
+        // The timestamp makes the newest result for a key sort last.
         let name = format!("{PREFIX}{}/{:020}/{}", key.hex(), since_epoch().as_nanos(), id.hex());
         self.hold(&mut locked(&self.shared.used), name)
     }
@@ -184,7 +183,7 @@ impl Cache {
         Ok(Some(Stored { hold: self.hold(&mut used, name), image: step.image.manifest, id }))
     }
 
-    /// The result for a key that decides about it completely. `make` gets the pin of a new one, and may block.
+    /// Finds or creates the result for a key that fully determines it. `make` receives the new pin name and may block.
     pub async fn find_or_make(
         &self,
         key: &Digest,
@@ -199,7 +198,7 @@ impl Cache {
         tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
     }
 
-    /// Writes new results to the disk soon. The steps of a build do not wait for it.
+    /// Schedules a write of new results to disk. Build steps do not wait for it.
     pub fn settle(&self) {
         if self.shared.settles.swap(true, Ordering::AcqRel) {
             return;
@@ -211,7 +210,7 @@ impl Cache {
             let write = tokio::task::spawn_blocking(move || cache.images.write_steps());
             if let Ok(Err(error)) = write.await {
                 let error = stack_faults::full_text(&error);
-                tracing::warn!(error, "results of build steps are not on the disk yet");
+                tracing::warn!(error, "could not persist build step results");
             }
         });
     }
@@ -244,7 +243,7 @@ impl Cache {
             let mut left: u64 = all.iter().map(|step| step.bytes).sum();
             let mut pruned = Pruned::default();
             for step in all {
-                // Steps without a layer take no space, so only a complete prune removes them.
+                // Steps without a layer use no space, so only a full prune removes them.
                 let is_wanted = if keep == 0 { true } else { left > keep };
                 if is_wanted
                     && filter.matches(&step)

@@ -4,13 +4,13 @@ use regex::{Regex, RegexBuilder};
 
 use crate::cache::Cached;
 
-/// The most bytes of a compiled regular expression.
+/// Size limit for a compiled regular expression.
 const MAX_REGEX_BYTES: usize = 1 << 20;
 
-/// Selects entries of the cache. The default selects all.
+/// Selects cache entries. The default matches everything.
 #[derive(Debug, Clone, Default)]
 pub struct CacheFilter {
-    /// An entry must meet all conditions of one of them.
+    /// An entry matches if it meets all conditions of any one alternative.
     alternatives: Vec<Vec<Condition>>,
 }
 
@@ -52,23 +52,23 @@ impl Condition {
 }
 
 impl CacheFilter {
-    /// Reads alternatives such as `type==regular,description~=npm`.
+    /// Parses alternatives such as `type==regular,description~=npm`.
     ///
     /// # Errors
-    /// If a field or an operator is unknown. The text is for people.
+    /// Returns a user-facing message if a field or operator is unknown.
     pub fn parse(texts: &[String]) -> Result<Self, String> {
         let conditions =
             |text: &String| text.split(',').filter(|part| !part.is_empty()).map(Condition::parse).collect();
         Ok(Self { alternatives: texts.iter().map(conditions).collect::<Result<_, _>>()? })
     }
 
-    /// Whether it selects an entry.
+    /// Whether the filter matches an entry.
     #[must_use]
     pub fn matches(&self, entry: &Cached) -> bool {
         self.selects(&entry.name, entry.kind(), &entry.description)
     }
 
-    /// Whether it selects the files of earlier build contexts.
+    /// Whether the filter matches cached build contexts.
     pub(crate) fn matches_contexts(&self) -> bool {
         self.selects("", "source.local", "")
     }

@@ -1,4 +1,4 @@
-//! Directories of cache mounts: `mounts/KEY`. The file `mounts/KEY.json` notes the last use and the size.
+//! Cache mount directories: `mounts/KEY`. `mounts/KEY.json` records the last use and the size.
 
 use std::fs;
 use std::io;
@@ -12,23 +12,23 @@ use stack_oci::Digest;
 use crate::cache::Hold;
 use crate::kept;
 
-/// The start of their names in the cache.
+/// Prefix of their cache entry names.
 pub const PREFIX: &str = "mount/";
-/// The ending of the names of notes.
+/// Extension of the metadata files.
 const NOTE: &str = "json";
 
-/// The last use of a directory.
+/// Usage metadata of a cache mount.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
-    /// The name that Dockerfiles have for it.
+    /// The id used in Dockerfiles.
     pub id: String,
-    /// Its size on the disk.
+    /// Disk usage.
     pub bytes: u64,
-    /// In seconds since 1970.
+    /// Unix seconds.
     pub used_at: u64,
 }
 
-/// A directory that a step uses. Its note is written at the end.
+/// A cache mount in use by a step. Its metadata is written on drop.
 pub struct Used {
     pub path: PathBuf,
     pub id: String,
@@ -38,10 +38,10 @@ pub struct Used {
 impl Drop for Used {
     fn drop(&mut self) {
         let (path, id) = (self.path.clone(), std::mem::take(&mut self.id));
-        // A large directory takes a while, and no step waits for it.
+        // Measuring a large directory is slow, so do it in the background.
         std::thread::spawn(move || {
             if let Err(error) = note(&path, id) {
-                tracing::warn!(%error, "the size of a cache mount is unknown");
+                tracing::warn!(%error, "could not record the size of a cache mount");
             }
         });
     }
@@ -52,7 +52,7 @@ pub fn key(id: &str, generation: u64, initial: &Digest) -> String {
     format!("{}-{generation}-{}", Digest::of(id.as_bytes()).hex(), initial.hex())
 }
 
-/// The key of the only directory that older releases had for an id.
+/// The key used by older releases, which had one directory per id.
 pub fn legacy_key(id: &str) -> String {
     Digest::of(id.as_bytes()).hex().to_owned()
 }
@@ -76,7 +76,7 @@ fn note(path: &Path, id: String) -> io::Result<()> {
     stack_durable::write_unsynced(&path.with_extension(NOTE), stack_durable::PUBLIC, &serde_json::to_vec(&note)?)
 }
 
-/// The space of a directory. What is removed meanwhile does not count.
+/// Disk usage of a directory. Files removed concurrently are ignored.
 fn size(directory: &Path) -> u64 {
     let mut bytes = 0;
     for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
@@ -89,25 +89,25 @@ fn size(directory: &Path) -> u64 {
     bytes
 }
 
-/// All directories, by their keys.
+/// Lists all cache mounts with their keys.
 pub fn list(parent: &Path) -> Vec<(String, Note)> {
     let entries = fs::read_dir(parent).into_iter().flatten().flatten();
     let row = |entry: fs::DirEntry| {
         let path = entry.path();
         let key = entry.file_name().into_string().ok().filter(|_| path.extension().is_none())?;
         let note = fs::read(path.with_extension(NOTE)).ok().and_then(|text| serde_json::from_slice(&text).ok());
-        // A killed daemon wrote none.
+        // The metadata is missing if the daemon was killed.
         let used_at = || seconds(entry.metadata().and_then(|status| status.modified()));
         Some((key, note.unwrap_or_else(|| Note { used_at: used_at(), ..Note::default() })))
     };
     entries.filter_map(row).collect()
 }
 
-/// Removes a directory and its note.
+/// Removes a cache mount and its metadata.
 pub fn remove(parent: &Path, key: &str) -> io::Result<()> {
     let path = parent.join(key);
     kept::remove(&path)?;
-    // Without the directory, the note has no meaning.
+    // Leftover metadata is harmless without its directory.
     let _ = fs::remove_file(path.with_extension(NOTE));
     Ok(())
 }
@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn directories_have_notes_and_can_be_removed() {
+    fn cache_mounts_have_metadata_and_can_be_removed() {
         let parent = tempfile::tempdir().unwrap();
         let path = parent.path().join(key("go", 3, &Digest::of(b"")));
         fs::create_dir_all(path.join("deep")).unwrap();

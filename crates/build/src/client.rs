@@ -1,4 +1,4 @@
-//! The side of a build that has the files: the client that asks for the image.
+//! The client side of a build, which provides the files.
 
 use std::collections::BTreeSet;
 use std::fs::File;
@@ -20,16 +20,15 @@ use crate::error::BuildError;
 pub struct Texts {
     /// The name of the Dockerfile, for messages.
     pub name: String,
-    /// The Dockerfile.
     pub dockerfile: Vec<u8>,
     /// The `.dockerignore` file.
     pub ignore: Option<Vec<u8>>,
 }
 
-/// The part of a context that a build needs.
+/// The subset of a context that a build needs.
 #[derive(Debug, Clone, Default)]
 pub struct Wanted {
-    /// Absolute paths, which may have `*`, `?` and `[]`. `/` is the whole context.
+    /// Absolute paths, which may contain `*`, `?` and `[]`. `/` selects the whole context.
     pub paths: BTreeSet<String>,
     /// The `.dockerignore` file of the main context.
     pub ignore: Option<(Vec<u8>, Ignore)>,
@@ -38,12 +37,12 @@ pub struct Wanted {
 /// A connection to an SSH agent.
 pub type Agent = Pin<Box<dyn Stream>>;
 
-/// Bytes in both directions.
+/// A bidirectional byte stream.
 pub trait Stream: AsyncRead + AsyncWrite + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Send> Stream for T {}
 
-/// What a client has for its build. Each part is asked for when a step needs it.
+/// The inputs that a client provides. Each is requested when a step first needs it.
 pub trait Client: Send + Sync {
     /// The Dockerfile.
     fn texts(&self) -> BoxFuture<'_, Result<Texts, BuildError>>;
@@ -51,7 +50,7 @@ pub trait Client: Send + Sync {
     /// The files of a context: `context` for the main one, or the name of a named context.
     fn files<'a>(&'a self, name: &'a str, wanted: Wanted) -> BoxFuture<'a, Result<Arc<Context>, BuildError>>;
 
-    /// A secret. None if the client has none with this name.
+    /// Fetches a secret. `None` if the client has no secret with this id.
     fn secret<'a>(&'a self, _id: &'a str) -> BoxFuture<'a, Result<Option<Vec<u8>>, BuildError>> {
         Box::pin(async { Ok(None) })
     }
@@ -71,7 +70,7 @@ pub trait Client: Send + Sync {
         Box::pin(async { None })
     }
 
-    /// Reads a blob of a directory with a cache.
+    /// Reads a blob from a cache directory on the client.
     fn read_content<'a>(
         &'a self,
         store: &'a str,
@@ -81,7 +80,7 @@ pub trait Client: Send + Sync {
         Box::pin(async move { Err(no_directory(store)) })
     }
 
-    /// Writes a blob to a directory with a cache.
+    /// Writes a blob to a cache directory on the client.
     fn write_content<'a>(
         &'a self,
         store: &'a str,
@@ -93,10 +92,10 @@ pub trait Client: Send + Sync {
 }
 
 fn no_directory(store: &str) -> BuildError {
-    BuildError::Client { problem: format!("the client has no directory `{store}` for caches") }
+    BuildError::Client { problem: format!("the client has no cache directory `{store}`") }
 }
 
-/// A client that sent everything before the build.
+/// A client that sent all its input before the build started.
 pub struct Sent {
     context: Arc<Context>,
     file: String,
@@ -104,7 +103,7 @@ pub struct Sent {
 }
 
 impl Sent {
-    /// `file`: the path of the Dockerfile in the context. `credentials`: by the name of the registry.
+    /// `file` is the Dockerfile's path in the context. `credentials` are keyed by registry name.
     #[must_use]
     pub fn new(context: Context, file: String, credentials: Vec<(String, Credentials)>) -> Self {
         Self { context: Arc::new(context), file, credentials }

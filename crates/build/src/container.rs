@@ -1,4 +1,4 @@
-//! Containers of build steps. Each is removed when its step ends, also if the build is cancelled.
+//! Build step containers. Each is removed when its step ends, even if the build is cancelled.
 
 use std::time::Duration;
 
@@ -8,12 +8,12 @@ use tokio::sync::oneshot;
 
 use crate::error::BuildError;
 
-/// The label of these containers.
+/// The label that marks build containers.
 const LABEL: &str = "stack.build";
-/// How often a removal is tried while the container still starts.
+/// Number of removal attempts while the container is still starting.
 const ATTEMPTS: usize = 100;
 
-/// A container that is removed when this is dropped.
+/// A container that is removed on drop.
 pub struct Container {
     engine: Engine,
     pub id: ContainerId,
@@ -25,7 +25,8 @@ impl Container {
         config.labels.insert(LABEL.to_owned(), "step".to_owned());
         let (sender, receiver) = oneshot::channel();
         let engine = engine.clone();
-        // A task of its own: a cancelled build must not leave half a container. Without a receiver, it is removed.
+        // Create it in a separate task, so that cancelling the build cannot leave a partial container. If the receiver
+        // is gone, the container is removed.
         tokio::spawn(async move {
             let made = engine.create(None, config).await;
             let _ = sender.send(made.map(|id| Self { engine, id, removed: false }));
@@ -41,7 +42,7 @@ impl Container {
     pub async fn remove(mut self) {
         self.removed = true;
         let (engine, id) = (self.engine.clone(), self.id.clone());
-        // Its panic is in the log.
+        // A panic in the task is already logged.
         let _ = tokio::spawn(async move { remove(&engine, &id).await }).await;
     }
 }
@@ -52,7 +53,7 @@ impl Drop for Container {
             return;
         }
         let (engine, id) = (self.engine.clone(), self.id.clone());
-        // Without a runtime the daemon ends, and the next one removes it.
+        // Without a runtime the daemon is shutting down, and the next startup removes the container.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(async move { remove(&engine, &id).await });
         }
@@ -63,18 +64,18 @@ async fn remove(engine: &Engine, id: &ContainerId) {
     for _ in 0..ATTEMPTS {
         match engine.remove(id, RemoveOptions { force: true, volumes: true }).await {
             Ok(()) | Err(RemoveError::Missing { .. }) => return,
-            // It was being started.
+            // The container is still starting.
             Err(RemoveError::Running { .. }) => tokio::time::sleep(Duration::from_millis(50)).await,
             Err(error) => {
                 let error = stack_faults::full_text(&error);
-                tracing::warn!(container = %id, error, "the container of a build step could not be removed");
+                tracing::warn!(container = %id, error, "could not remove the container of a build step");
                 return;
             }
         }
     }
 }
 
-/// Removes containers of builds that an earlier daemon did not finish.
+/// Removes containers left by builds that a previous daemon did not finish.
 pub async fn remove_left(engine: &Engine) {
     for container in engine.list() {
         if container.labels.contains_key(LABEL) {

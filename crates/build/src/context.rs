@@ -1,4 +1,4 @@
-//! Build contexts: directories of this host with the files of a client.
+//! Build contexts: local directories that hold a client's files.
 
 use std::fs::{self, File};
 use std::io;
@@ -19,14 +19,14 @@ use crate::error::BuildError;
 use crate::kept;
 use crate::limits::{self, Limits};
 
-/// The most bytes of a Dockerfile or `.dockerignore` file.
+/// Maximum size of a Dockerfile or `.dockerignore` file.
 const TEXT_LIMIT: u64 = 16 << 20;
 
-/// The files of a build. They are removed when this is dropped, or kept for the next build.
+/// The files of a build. On drop they are either removed or kept for the next build.
 pub struct Context {
     directory: TempDir,
     kept: Option<PathBuf>,
-    /// Read when a step needs them.
+    /// Loaded on first use.
     digests: OnceLock<Digests>,
 }
 
@@ -39,20 +39,21 @@ impl Drop for Context {
 }
 
 impl Context {
-    /// A new one without files.
+    /// Creates an empty context.
     pub(crate) fn empty(parent: &Path) -> Result<Self, BuildError> {
         let make = || {
             fs::create_dir_all(parent)?;
             let directory = TempDir::with_prefix_in("context-", parent)?;
-            // Steps of any user mount it, whatever the umask of the daemon is.
+            // Steps may mount it as any user, so override the daemon's umask.
             fs::set_permissions(directory.path(), std::os::unix::fs::PermissionsExt::from_mode(0o755))?;
             Ok(directory)
         };
-        let directory = make().map_err(BuildError::io("make a directory for the build context"))?;
+        let directory = make().map_err(BuildError::io("create a directory for the build context"))?;
         Ok(Self { directory, kept: None, digests: OnceLock::new() })
     }
 
-    /// Starts with the files of an earlier build with this name, which are not removed, so that a client sends only changes.
+    /// Starts from the cached files of the previous build with this name, so that the client only sends changes. The
+    /// files are kept afterwards.
     pub(crate) fn earlier(parent: &Path, kept: PathBuf) -> Result<Self, BuildError> {
         let mut context = Self::empty(parent)?;
         kept::take(&kept, context.path());
@@ -60,7 +61,7 @@ impl Context {
         Ok(context)
     }
 
-    /// Starts with the files of an earlier build, if they are still there.
+    /// Reuses the files of a previous build, if they still exist.
     pub(crate) fn reuse(parent: &Path, earlier: &Path) -> Result<Option<Self>, BuildError> {
         let context = Self::empty(parent)?;
         Ok(fs::rename(earlier, context.path()).is_ok().then_some(context))
@@ -85,7 +86,7 @@ impl Context {
             Files::new(root.as_fd())
                 .extract(plain, "/", limits.unpacking(context.path()), into)
                 .map_err(|error| BuildError::Context(limits::unpack_problem(&error).into()))?;
-            // What follows the end of the archive is read, so the client sees the answer.
+            // Drain any data after the archive, so that the client reads the response.
             let _ = io::copy(&mut reader, &mut io::sink());
             Ok::<_, BuildError>(context)
         });
@@ -111,10 +112,7 @@ impl Context {
         self.digests.get_or_init(read).clone()
     }
 
-    /// Reads a file of the context. None if there is none.
-    ///
-    /// # Errors
-    /// If it cannot be read.
+    /// Reads a file from the context. `None` if it does not exist.
     pub fn text(&self, path: &str) -> Result<Option<Vec<u8>>, BuildError> {
         let root = self.root()?;
         let mut file = match Files::new(root.as_fd()).read(path) {
@@ -126,20 +124,17 @@ impl Context {
         let length = io::Read::read_to_end(&mut io::Read::take(&mut file, TEXT_LIMIT + 1), &mut text)
             .map_err(BuildError::io("read a file of the build context"))?;
         if length as u64 > TEXT_LIMIT {
-            return Err(BuildError::Dockerfile(format!("{path} has more than {} MiB", TEXT_LIMIT >> 20)));
+            return Err(BuildError::Dockerfile(format!("{path} is larger than {} MiB", TEXT_LIMIT >> 20)));
         }
         Ok(Some(text))
     }
 
     /// Removes the files that a `.dockerignore` file excludes.
-    ///
-    /// # Errors
-    /// If the disk refuses.
     pub fn exclude(&self, ignore: &Ignore) -> Result<(), BuildError> {
-        exclude(self.path(), "", ignore).map_err(BuildError::io("remove excluded files of the build context"))
+        exclude(self.path(), "", ignore).map_err(BuildError::io("remove excluded files from the build context"))
     }
 
-    /// The path on the host of something in the context, links followed within the context.
+    /// Resolves a path in the context to a host path. Symlinks are confined to the context.
     pub(crate) fn place(&self, path: &str) -> io::Result<PathBuf> {
         let root = File::open(self.path())?;
         let found = Files::new(root.as_fd()).open(path)?;

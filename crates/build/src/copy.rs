@@ -1,4 +1,5 @@
-//! `COPY`, `ADD` and `WORKDIR`: files go straight into a layer, or into the mounted files of an image, whose changes become one.
+//! `COPY`, `ADD` and `WORKDIR`. Files are written either directly into a layer, or into a mounted image whose changes
+//! then become a layer.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -26,25 +27,25 @@ use crate::limits::unpack_problem;
 use crate::sources::{self, Form, Match};
 use crate::step::Source;
 
-/// Work that may wait for a disk.
+/// Runs disk I/O on a blocking thread.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, BuildError> + Send + 'static,
 ) -> Result<T, BuildError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| BuildError::Interrupted)?
 }
 
-/// Mounts the files of an image in a way. Blocking.
+/// Mounts an image's file system in the given mode. Blocking.
 fn mounted(
     builder: &Builder,
     image: &Digest,
     mount: impl FnOnce(&ImageStore, &Digest, TempDir) -> Result<ImageFiles, ImageFilesError>,
 ) -> Result<ImageFiles, BuildError> {
     let directory = TempDir::with_prefix_in("files-", builder.contexts());
-    let directory = directory.map_err(BuildError::io("make a directory for the files of an image"))?;
+    let directory = directory.map_err(BuildError::io("create a directory for the files of an image"))?;
     Ok(mount(builder.engine.images(), image, directory)?)
 }
 
-/// Does something with the files of an image.
+/// Runs a closure on an image's files.
 pub async fn read<T: Send + 'static>(
     builder: &Builder,
     image: &Digest,
@@ -54,7 +55,7 @@ pub async fn read<T: Send + 'static>(
     blocking(move || Ok(work(mounted(&builder, &image, ImageFiles::read)?.files()))).await
 }
 
-/// Does something with the files of a context, a stage or an image.
+/// Runs a closure on the files of a context, stage or image.
 pub async fn on_files<T: Send + 'static>(
     job: &Job,
     place: &Place,
@@ -69,7 +70,7 @@ pub async fn on_files<T: Send + 'static>(
     }
 }
 
-/// Copies all sources, and keeps the result under a pin.
+/// Copies all sources and pins the result.
 pub async fn copy(
     job: &Job,
     step: &CopyStep,
@@ -84,11 +85,12 @@ pub async fn copy(
     let find = move |files: Files<'_>| destination::find(files, &known, &matches);
     let mut target = read(&job.builder, root, find).await?.map_err(wrong)?;
     for name in &target.unknown {
-        job.warn(index, &format!("line {line}: {name} is unknown in the image, so `--chown` does not use it")).await;
+        job.warn(index, &format!("line {line}: {name} does not exist in the image, so `--chown` ignores it")).await;
     }
     if target.name.is_some() && count > 1 {
         let path = &step.destination;
-        let text = format!("line {line}: {path} is only the last of {count} files; write `{path}/` for a directory");
+        let text =
+            format!("line {line}: {path} receives only the last of {count} files; use `{path}/` for a directory");
         job.warn(index, &text).await;
     }
     if let (Some(fresh), [Source { place, shape }]) = (target.fresh.take(), sources)
@@ -116,20 +118,20 @@ pub async fn copy(
     keep(job, changed, pin, description).await
 }
 
-/// Makes an image of changed files.
+/// Commits the changed files as an image.
 async fn keep(job: &Job, changed: Arc<ImageFiles>, pin: String, description: String) -> Result<Digest, BuildError> {
     let images = job.builder.engine.images().clone();
     blocking(move || Ok(changed.make_step(&images, (&pin, &description))?.digest)).await
 }
 
-/// Adds matches of a source to the files of an image.
+/// Adds a source's matches to an image's files.
 async fn add(
     job: &Job,
     (step, source, place, matches): (&CopyStep, &CopySource, &Place, &[Match]),
     changed: &Arc<ImageFiles>,
     target: &Arc<Target>,
 ) -> Result<Result<(), String>, BuildError> {
-    let (reader, writer) = io::pipe().map_err(BuildError::io("make a pipe"))?;
+    let (reader, writer) = io::pipe().map_err(BuildError::io("create a pipe"))?;
     let (step, source, name, matches) = (step.clone(), source.clone(), target.name.clone(), matches.to_vec());
     let unpacks = matches.iter().any(|one| one.form == Form::Archive);
     let read = on_files(job, place, move |files| {
@@ -146,36 +148,37 @@ async fn add(
     let write = blocking(move || {
         let (files, Target { owner, directory, mode, .. }) = (changed.files(), &*target);
         let extract = || {
-            // The modes of archives are their own.
+            // Archives carry their own modes.
             let made = files.make_directory(directory, *owner, if unpacks { 0o755 } else { *mode });
-            made.map_err(|error| format!("cannot make the directory {directory}: {error}"))?;
-            // Otherwise files of archives, stages and images keep their owners. Those of contexts belong to root.
+            made.map_err(|error| format!("cannot create the directory {directory}: {error}"))?;
+            // Without `--chown`, files from archives, stages and images keep their owners, and files from contexts
+            // belong to root.
             let mut reader = reader;
             let plain = decoder(&mut reader).map_err(|error| error.to_string())?;
-            // Archives replace directories by files and the other way around, as with `tar`.
+            // As with `tar`, archives may replace directories with files and vice versa.
             let into = Extraction { owner: *owner, keeps_kinds: !unpacks, devices: true, ..Extraction::default() };
             files.extract(plain, directory, limits, into).map_err(|error| unpack_problem(&error))?;
-            // The writer ends after the last block.
+            // Drain the pipe so that the writer can finish.
             io::copy(&mut reader, &mut io::sink()).map(drop).map_err(|error| error.to_string())
         };
         Ok(extract())
     });
     let (read, written) = tokio::join!(read, write);
-    // A refused archive ends the pipe for the reader, and a source that fails ends it for the writer.
+    // A failure on either side closes the pipe and fails the other, so report the root cause.
     Ok(match (read?, written?) {
         (Err(read), Err(_)) if !read.contains("Broken pipe") => Err(read),
         (read, written) => written.and(read),
     })
 }
 
-/// The image of a copy.
+/// The image that a copy produces.
 struct New {
     root: Digest,
     pin: String,
     description: String,
 }
 
-/// Writes the layer of a copy to a new place. None if it has names with a meaning in layers.
+/// Writes a copy to a new path directly into a layer. `None` if it contains names that are special in layers.
 async fn straight(
     job: &Job,
     (step, one, place): (&CopyStep, &Match, &Place),
@@ -190,7 +193,7 @@ async fn straight(
             fresh.begin(packer).map_err(PackError::from)?;
             let place = (fresh.path.as_str(), name.as_deref());
             problem = sources::write_fresh(packer, files, &step, &one, place, owner);
-            // The layer of a failed copy is not kept.
+            // Return an error so that the layer of a failed copy is discarded.
             if matches!(problem, Ok(true)) { Ok(()) } else { Err(PackError::Write(io::ErrorKind::Other.into()).into()) }
         };
         let new = NewStep { pin: &pin, description: &description, parts: &[root], configuration: &bare_configuration };
@@ -204,14 +207,15 @@ async fn straight(
     Ok(on_files(job, place, make).await??)
 }
 
-/// Copies a file or directory with its owner and mode, for a command that may change it. Answers the path of the copy, too.
+/// Copies a file or directory with its owner and mode, for a command that may modify it. Also returns the path of the
+/// copy.
 pub async fn duplicate(job: &Job, place: &Place, path: &str, line: u32) -> Result<(TempDir, PathBuf), BuildError> {
     const NAME: &str = "source";
     let wrong = |problem| BuildError::Copy { line, problem };
     let make = || TempDir::with_prefix_in("copy-", job.builder.contexts());
-    let directory = make().map_err(BuildError::io("make a directory for a mount"))?;
+    let directory = make().map_err(BuildError::io("create a directory for a mount"))?;
     let root = File::open(directory.path()).map_err(BuildError::io("open the directory of a mount"))?;
-    let (reader, writer) = io::pipe().map_err(BuildError::io("make a pipe"))?;
+    let (reader, writer) = io::pipe().map_err(BuildError::io("create a pipe"))?;
     let path = path.to_owned();
     let limits = job.builder.limits.unpacking(&job.builder.directory);
     let read = on_files(job, place, move |files| {
@@ -233,7 +237,7 @@ pub async fn duplicate(job: &Job, place: &Place, path: &str, line: u32) -> Resul
     Ok((directory, path))
 }
 
-/// Makes a directory, and keeps the result under a pin.
+/// Creates a directory and pins the result.
 pub async fn directory(
     job: &Job,
     root: &Digest,
@@ -265,7 +269,7 @@ pub async fn directory(
     let make = move || {
         let changed = mounted(&builder, &root, ImageFiles::change)?;
         let made = changed.files().make_directory(&path, owner, 0o755);
-        let problem = |error| format!("cannot make the directory {path}: {error}");
+        let problem = |error| format!("cannot create the directory {path}: {error}");
         made.map_err(|error| BuildError::Copy { line, problem: problem(error) })?;
         Ok(Arc::new(changed))
     };

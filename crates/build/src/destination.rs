@@ -1,4 +1,4 @@
-//! Where `COPY` and `ADD` put files, and who owns them.
+//! Resolves the destination and owner for `COPY` and `ADD`.
 
 use stack_dockerfile::{CopySource, CopyStep};
 use stack_engine::copying::Files;
@@ -6,26 +6,26 @@ use stack_engine::copying::Files;
 use crate::fresh::{self, Fresh, Made};
 use crate::sources::{Form, Match};
 
-/// The most links that one path may pass through, as in the kernel.
+/// Maximum number of symlinks followed while resolving a path. Matches the kernel's limit.
 const LINKS: usize = 40;
 
-/// Where the files of a step go.
+/// The destination of a step's files.
 pub struct Target {
-    /// Their owner, with `--chown`.
+    /// The owner from `--chown`.
     pub owner: Option<(u32, u32)>,
-    /// The names of the owner that the image does not have.
+    /// User or group names that do not exist in the image.
     pub unknown: Vec<String>,
-    /// The directory.
+    /// The destination directory.
     pub directory: String,
-    /// The mode of directories that are made.
+    /// The mode for newly created directories.
     pub mode: u32,
-    /// The name of the destination, if it is a file.
+    /// The destination file name, if the destination is a file.
     pub name: Option<String>,
-    /// The place, if the files can go straight into a layer.
+    /// Set if the files can be written directly into a layer.
     pub fresh: Option<Fresh>,
 }
 
-/// Finds out where the matches of all sources of a step go.
+/// Resolves the destination for the matches of all of a step's sources.
 pub fn find(files: Files<'_>, step: &CopyStep, matches: &[Match]) -> Result<Target, String> {
     let destination = resolve(files, &step.destination);
     let (owner, unknown) = step.owner.as_ref().map(|text| owner(files, text)).unzip();
@@ -34,13 +34,13 @@ pub fn find(files: Files<'_>, step: &CopyStep, matches: &[Match]) -> Result<Targ
         && !step.destination.ends_with('/')
         && !files.is_directory(&destination);
     if is_file && matches.iter().any(|one| one.form != Form::File) {
-        return Err(format!("cannot copy a directory to the file {0}: write `{0}/` for a directory", step.destination));
+        return Err(format!("cannot copy a directory to the file {0}: use `{0}/` for a directory", step.destination));
     }
     let (directory, name) = match destination.rsplit_once('/') {
         Some((above, name)) if is_file => (format!("{above}/"), Some(name.to_owned())),
         _ => (destination, None),
     };
-    // Docker makes them with the umask 022, and without special bits.
+    // Docker creates directories with umask 022 and without special bits.
     let mode =
         step.mode.as_deref().and_then(|mode| u32::from_str_radix(mode, 8).ok()).map_or(0o755, |mode| mode & 0o755);
     let look = |name: Option<&str>| fresh::look(files, &directory, name, Made { owner, mode });
@@ -54,7 +54,7 @@ pub fn find(files: Files<'_>, step: &CopyStep, matches: &[Match]) -> Result<Targ
     Ok(Target { owner, unknown: unknown.unwrap_or_default(), directory, mode, name, fresh })
 }
 
-/// An absolute path without symbolic links, also those whose target is missing. A loop stays as it is, for the kernel to refuse.
+/// Resolves all symlinks in a path, including dangling ones. A loop is left unresolved for the kernel to reject.
 pub fn resolve(files: Files<'_>, path: &str) -> String {
     let mut left: Vec<String> = path.rsplit('/').map(str::to_owned).collect();
     let (mut reached, mut links) = (String::new(), 0);
@@ -78,8 +78,8 @@ pub fn resolve(files: Files<'_>, path: &str) -> String {
     if reached.is_empty() { "/".to_owned() } else { reached }
 }
 
-/// The numbers of `USER[:GROUP]`, and the names that the file system does not have. As in Docker, root takes the place of an
-/// unknown user, and the user's own group that of an unknown group.
+/// Resolves `USER[:GROUP]` to ids, and returns the names that were not found. As in Docker, an unknown user falls back
+/// to root and an unknown group to the user's own group.
 pub fn owner(files: Files<'_>, text: &str) -> ((u32, u32), Vec<String>) {
     let (user, group) = text.split_once(':').unwrap_or((text, ""));
     let (mut owner, mut unknown) = ((0, 0), Vec::new());

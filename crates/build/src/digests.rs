@@ -1,4 +1,5 @@
-//! Digests of the files of a build context. A file with the same inode, size and times is not read again, also in later builds.
+//! A digest cache for build context files. A file with the same inode, size and timestamps is not read again, even in
+//! later builds.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -11,13 +12,13 @@ use nix::sys::stat::FileStat;
 use stack_images::pack::FileDigests;
 use stack_oci::Digest;
 
-/// The first and the last line of a record.
+/// The first and last lines of the cache file.
 const FORM: &str = "digests 1";
 const END: &str = "end";
-/// The number of builds without a use after which a digest is removed.
+/// A digest is evicted after this many builds without being used.
 const UNUSED: u8 = 20;
 
-/// What identifies the content of a file.
+/// The stat fields that identify a file's content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Version {
     size: i64,
@@ -38,12 +39,12 @@ impl Version {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Known {
     version: Version,
-    /// The builds since its last use.
+    /// Number of builds since the last use.
     unused: u8,
     digest: Digest,
 }
 
-/// The digests of one context. Clones are the same.
+/// The digests of one context. Clones share the same state.
 #[derive(Debug, Clone, Default)]
 pub struct Digests(Arc<Mutex<HashMap<u64, Known>>>);
 
@@ -57,7 +58,7 @@ impl FileDigests for Digests {
 
     fn keep(&mut self, status: &FileStat, began: (i64, i64), digest: &Digest) {
         let version = Version::of(status);
-        // Otherwise a later change could give the file the same times.
+        // Cache only if the ctime is in the past. Otherwise a later change could leave the timestamps the same.
         if version.changed < began {
             self.files().insert(status.st_ino, Known { version, unused: 0, digest: digest.clone() });
         }
@@ -66,17 +67,17 @@ impl FileDigests for Digests {
 
 impl Digests {
     fn files(&self) -> MutexGuard<'_, HashMap<u64, Known>> {
-        // Every change is a single one.
+        // Ignore poisoning: a panic cannot leave the value inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads a record. A missing or damaged one is empty.
+    /// Loads the cache file. A missing or corrupt file yields an empty cache.
     pub fn read(path: &Path) -> Self {
         let files = fs::read_to_string(path).ok().and_then(|text| parsed(&text)).unwrap_or_default();
         Self(Arc::new(Mutex::new(files)))
     }
 
-    /// Replaces a record.
+    /// Replaces the cache file.
     pub fn write(&self, path: &Path) -> io::Result<()> {
         let mut text = format!("{FORM}\n");
         for (inode, Known { version, unused, digest }) in self.files().iter().filter(|(_, known)| known.unused < UNUSED)
@@ -84,7 +85,7 @@ impl Digests {
             let Version { size, modified, changed } = version;
             let (unused, digest) = (unused + 1, digest.hex());
             let times = format!("{} {} {} {}", modified.0, modified.1, changed.0, changed.1);
-            // Texts take everything.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(text, "{inode} {size} {times} {unused} {digest}");
         }
         text.push_str(END);
@@ -125,7 +126,7 @@ mod tests {
         fs::write(&path, "one").unwrap();
         let found = stat(&path).unwrap();
         let (one, mut digests) = (Digest::of(b"one"), Digests::read(&record));
-        // It could still change within this moment.
+        // The file could still change within the same clock tick.
         digests.keep(&found, (found.st_ctime, found.st_ctime_nsec), &one);
         assert_eq!(digests.find(&found), None);
         while disk_time() <= (found.st_ctime, found.st_ctime_nsec) {
@@ -137,7 +138,7 @@ mod tests {
         let mut again = Digests::read(&record);
         assert_eq!(again.find(&found), Some(one));
 
-        // The same size and time, but another content.
+        // Same size and mtime, different content.
         let modified = fs::metadata(&path).unwrap().modified().unwrap();
         fs::write(&path, "two").unwrap();
         fs::File::open(&path).unwrap().set_modified(modified).unwrap();
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_records_are_empty_and_old_digests_are_forgotten() {
+    fn corrupt_cache_is_empty_and_old_digests_are_evicted() {
         let directory = tempfile::tempdir().unwrap();
         let record = directory.path().join("record");
         let line = format!("5 1 2 3 4 5 {} {}", UNUSED - 1, Digest::of(b"").hex());

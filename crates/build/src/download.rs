@@ -1,4 +1,4 @@
-//! `ADD` from a URL. The file or repository is fetched by each build, and its digest decides about the cache.
+//! `ADD` from a URL. Every build fetches the file or repository, and its digest goes into the cache key.
 
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
@@ -13,29 +13,30 @@ use crate::error::BuildError;
 use crate::execute::Job;
 use crate::git::{self, Access};
 
-/// Fetches a file to a directory of its own.
+/// Downloads a file into a new directory.
 pub async fn fetch(job: &Job, download: &Download, line: u32) -> Result<Context, BuildError> {
     let wrong = |problem| BuildError::Copy { line, problem };
     let context = Context::empty(&job.builder.contexts())?;
     let path = context.path().join(&download.name);
-    let mut file = File::create_new(&path).map_err(BuildError::io("make the file of a download"))?;
+    let mut file = File::create_new(&path).map_err(BuildError::io("create the download file"))?;
     let fetched = job.builder.engine.images().fetch(&download.url, &mut file).await;
     fetched.map_err(|error| wrong(format!("cannot fetch {}: {}", download.name, stack_faults::full_text(&error))))?;
     file.flush()
         .and_then(|()| fs::set_permissions(&path, fs::Permissions::from_mode(0o600)))
-        .map_err(BuildError::io("write a download"))?;
+        .map_err(BuildError::io("write the downloaded file"))?;
     if let Some(expected) = &download.checksum {
         let checked = path.clone();
         let actual = tokio::task::spawn_blocking(move || digest(&checked)).await;
-        let actual = actual.map_err(|_| BuildError::Interrupted)?.map_err(BuildError::io("read a download"))?;
+        let actual =
+            actual.map_err(|_| BuildError::Interrupted)?.map_err(BuildError::io("read the downloaded file"))?;
         if actual != *expected {
-            return Err(wrong(format!("{} has the digest {actual} and not {expected}", download.name)));
+            return Err(wrong(format!("{} has digest {actual}, expected {expected}", download.name)));
         }
     }
     Ok(context)
 }
 
-/// Fetches the files of a repository to a directory of its own.
+/// Fetches a repository's files into a new directory.
 pub async fn repository(job: &Job, source: &GitSource, index: usize, line: u32) -> Result<Context, BuildError> {
     let context = Context::empty(&job.builder.contexts())?;
     let access = Access::new(job.builder.engine.images(), Some(&*job.client), &job.builder.known_hosts);

@@ -1,17 +1,17 @@
-//! Platforms whose programs this host runs: its own, those that its processor has beside them, and those of emulators that the kernel
-//! knows (`binfmt_misc`).
+//! The platforms that this host can run: its native one, compatible ones supported by its CPU, and those with an
+//! emulator registered in `binfmt_misc`.
 
 use std::fs;
 use std::path::Path;
 
 use stack_oci::Platform;
 
-/// The emulators that the kernel knows.
+/// The directory of registered emulators.
 const EMULATORS: &str = "/proc/sys/fs/binfmt_misc";
-/// Where an ELF file names its processor, in hexadecimal digits.
+/// Position of the ELF machine field, in hex digits.
 const PROCESSOR: std::ops::Range<usize> = 36..40;
 
-/// Architectures by the processor of ELF files, in the order of their bytes.
+/// Architectures by ELF machine value, in file byte order.
 const PROCESSORS: [(&str, &str); 10] = [
     ("3e00", "amd64"),
     ("0300", "386"),
@@ -25,7 +25,7 @@ const PROCESSORS: [(&str, &str); 10] = [
     ("0008", "mips64"),
 ];
 
-/// The platforms of this host, its own first.
+/// The platforms that this host can run, native first.
 #[must_use]
 pub fn platforms(host: &Platform) -> Vec<Platform> {
     let linux = |architecture: &str| Platform {
@@ -44,7 +44,7 @@ pub fn platforms(host: &Platform) -> Vec<Platform> {
     all
 }
 
-/// Whether this host runs programs of a platform.
+/// Whether this host can run binaries for a platform.
 pub fn runs(host: &Platform, wanted: &Platform) -> bool {
     wanted.architecture == host.architecture
         || platforms(host).iter().any(|known| known.os == wanted.os && known.architecture == wanted.architecture)
@@ -52,7 +52,7 @@ pub fn runs(host: &Platform, wanted: &Platform) -> bool {
 
 /// The architectures of emulators that also work in containers.
 fn emulated(directory: &Path) -> Vec<&'static str> {
-    // Without the directory the kernel knows none.
+    // A missing directory means that no emulators are registered.
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let mut found: Vec<&str> =
         entries.filter_map(|entry| architecture(&fs::read_to_string(entry.path()).ok()?)).collect();
@@ -61,10 +61,10 @@ fn emulated(directory: &Path) -> Vec<&'static str> {
     found
 }
 
-/// The architecture of an emulator, as the kernel describes it.
+/// Parses an emulator's architecture from its `binfmt_misc` entry.
 fn architecture(description: &str) -> Option<&'static str> {
     let value = |name: &str| description.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
-    // With `F`, the kernel has opened the emulator, so a container needs no file of it.
+    // With the `F` flag the kernel keeps the emulator open, so it does not have to exist in the container.
     if description.lines().next() != Some("enabled") || !value("flags:")?.contains('F') || value("offset")? != "0" {
         return None;
     }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn emulators_have_the_architecture_of_their_elf_files() {
+    fn emulator_architecture_comes_from_the_elf_magic() {
         let arm = "enabled\ninterpreter /usr/bin/qemu-aarch64-static\nflags: OCF\noffset 0\n\
                    magic 7f454c460201010000000000000000000200b700\nmask ffffffffffffff00fffffffffffffffffeffffff\n";
         assert_eq!(architecture(arm), Some("arm64"));
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_runs_its_own_programs() {
+    fn host_runs_its_native_platform() {
         let host = Platform::of_this_host();
         let all = platforms(&host);
         assert_eq!(all[0].architecture, host.architecture);

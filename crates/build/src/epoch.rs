@@ -1,4 +1,5 @@
-//! `SOURCE_DATE_EPOCH`: the new layers of the finished image get clamped times. Steps see the true ones, because `make` compares them.
+//! `SOURCE_DATE_EPOCH`: clamps the timestamps in the finished image's new layers. Steps see the real timestamps,
+//! because `make` compares them.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufReader, Read, Write};
@@ -17,8 +18,8 @@ use crate::error::BuildError;
 use crate::execute::Job;
 use crate::step::key;
 
-/// The images whose layers replace those of `root`: the base image, and one for each new layer. `clamped` gets the new layers by
-/// the blobs that they replace.
+/// Returns the images whose layers replace those of `root`: the base image, plus one per new layer. `clamped` maps each
+/// original blob to its replacement.
 pub async fn clamp(
     job: &Job,
     (result, root): (&BuildResult, &Digest),
@@ -47,7 +48,7 @@ pub async fn clamp(
     Ok(parts)
 }
 
-/// The manifest of the image that a result begins with.
+/// The manifest of a result's base image.
 fn base<'a>(graph: &'a Graph, result: &BuildResult) -> Option<&'a Digest> {
     let mut node = graph.nodes.get(result.root?.0)?;
     while let Some(input) = node.step.root() {

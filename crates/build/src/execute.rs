@@ -1,4 +1,4 @@
-//! Runs the steps of a graph. Steps without a path between them run at the same time.
+//! Runs the steps of a graph. Independent steps run concurrently.
 
 use std::collections::BTreeSet;
 use std::num::NonZero;
@@ -21,47 +21,46 @@ use crate::limits::within;
 use crate::plan::{Planned, planned};
 use crate::{Builder, Built, Event, Listener, Request, StepEvent, StepNetwork, copy, download, finish, step};
 
-/// Steps that run at the same time, for each processor. Many wait for a disk or a network.
+/// Concurrent steps per CPU. Many steps wait on disk or network I/O.
 const PLACES: usize = 4;
 
-/// What the steps of a build share.
+/// State shared by the steps of a build.
 pub struct Job {
     pub builder: Builder,
     pub client: Arc<dyn Client>,
-    /// A context without files.
+    /// An empty context.
     pub blank: Arc<Context>,
-    /// The `.dockerignore` file.
     ignore: Option<(Vec<u8>, Ignore)>,
     pub graph: Arc<Graph>,
     pub resources: Resources,
-    /// The network of commands that name none.
+    /// The default network for commands.
     pub network: Option<StepNetwork>,
-    /// Whether steps can have all privileges of the host.
+    /// Whether steps may run privileged.
     pub privileged: bool,
-    /// Caches of other hosts.
+    /// Remote caches.
     pub imported: Arc<Imported>,
     /// With [`crate::Caches::is_exclusive`]: the layers of the named images.
     reusable: Option<Vec<Vec<Digest>>>,
     listener: Listener,
-    /// Limits the steps that run at the same time.
+    /// Limits the number of concurrent steps.
     places: Semaphore,
-    /// Keeps images that are no results of steps.
+    /// Retains images that are not step results.
     pub held: Mutex<Vec<Hold>>,
-    /// The results, for caches of other hosts.
+    /// The step results, for cache export.
     steps: Mutex<Steps>,
 }
 
-/// Files of a step.
+/// The location of a step's files.
 #[derive(Clone)]
 pub enum Place {
-    /// An image, by the digest of its manifest.
+    /// An image, by manifest digest.
     Image(Digest),
     /// The build context.
     Context(Arc<Context>),
 }
 
 impl Place {
-    /// The known digests of its files. Blocking.
+    /// The cached digests of its files. Blocking.
     pub fn digests(&self) -> Digests {
         match self {
             Self::Context(context) => context.digests(),
@@ -69,7 +68,7 @@ impl Place {
         }
     }
 
-    /// The manifest, if it is an image.
+    /// The manifest digest, if this is an image.
     pub fn image(&self) -> Option<&Digest> {
         match self {
             Self::Image(image) => Some(image),
@@ -80,17 +79,17 @@ impl Place {
 
 /// The result of a step.
 pub struct Made {
-    /// Its files. They are on this host after [`Self::ready`].
+    /// Its files, which are available locally after [`Self::ready`].
     pub place: Place,
-    /// Stands for it in the keys of later steps. A context has none: its content counts.
+    /// Represents this result in the keys of later steps. A context has no id, because it is keyed by content.
     pub id: Option<Digest>,
-    /// Keeps it in the cache.
+    /// Protects the result from pruning.
     _hold: Option<Hold>,
-    /// Another host has it.
+    /// Set if the result is in a remote cache.
     away: Option<Away>,
 }
 
-/// A result in the cache of another host. It comes when a step needs its files.
+/// A result in a remote cache. It is fetched when a step needs its files.
 pub struct Away {
     index: usize,
     key: Digest,
@@ -113,7 +112,7 @@ impl Made {
         Self { place: Place::Context(context), id: None, _hold: None, away: None }
     }
 
-    /// The files on this host.
+    /// Makes the files available locally.
     pub fn ready<'a>(&'a self, job: &'a Arc<Job>) -> BoxFuture<'a, Result<Place, BuildError>> {
         Box::pin(async move {
             let Some(away) = &self.away else { return Ok(self.place.clone()) };
@@ -124,7 +123,7 @@ impl Made {
 }
 
 impl Away {
-    /// Gets the result from the other host, or runs the step.
+    /// Fetches the result from the remote cache, or else runs the step.
     async fn bring(&self, job: &Arc<Job>) -> Result<(Hold, Digest), BuildError> {
         let hold = job.builder.cache.name(&self.key, &self.id);
         if let Some(image) = job.bring(self.index, (&self.key, &self.id), &hold.pin).await {
@@ -141,7 +140,7 @@ impl Away {
 }
 
 impl Job {
-    /// Tells about a step. Contexts are no steps for users.
+    /// Emits a step event. Contexts are not shown to users as steps.
     pub async fn tell(&self, index: usize, what: StepEvent) {
         let is_step = |node: &&Node| !matches!(node.step, Step::Context { .. });
         let Some(node) = self.graph.nodes.get(index) else { return };
@@ -151,12 +150,12 @@ impl Job {
         let _ = self.listener.send(Event::Step { number, total, id: node.digest.clone(), what }).await;
     }
 
-    /// Brings the result with a key and an id from a cache of another host, under a pin. None if the step must run.
+    /// Fetches and pins the result for a key and id from a remote cache. `None` if the step must run.
     pub async fn bring(&self, index: usize, key: (&Digest, &Digest), pin: &str) -> Option<Digest> {
         match self.imported.bring(self.builder.engine.images(), &*self.client, key, pin).await {
             Ok(found) => found,
             Err(problem) => {
-                self.warn(index, &format!("the cache cannot be used, so the step runs: {problem}")).await;
+                self.warn(index, &format!("cannot use the cache, so the step will run: {problem}")).await;
                 None
             }
         }
@@ -167,13 +166,13 @@ impl Job {
         self.tell(index, StepEvent::Output { bytes: format!("warning: {text}\n").into_bytes(), is_stderr: true }).await;
     }
 
-    /// Whether the build may use a result in the cache of this host.
+    /// Whether the build may reuse a result from the local cache.
     pub fn may_reuse(&self, image: &Digest) -> bool {
         let Some(named) = &self.reusable else { return true };
         diff_ids(&self.builder, image).is_some_and(|own| named.iter().any(|layers| layers.starts_with(&own)))
     }
 
-    /// Tells that a step starts.
+    /// Emits the start event for a step.
     async fn start(&self, index: usize) {
         let nodes = &self.graph.nodes;
         let Some(node) = nodes.get(index) else { return };
@@ -182,17 +181,17 @@ impl Job {
     }
 
     fn steps(&self) -> MutexGuard<'_, Steps> {
-        // Every change is a single one, so a panic elsewhere leaves the value whole.
+        // Ignore poisoning: a panic cannot leave the value inconsistent.
         self.steps.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Remembers a result for caches of other hosts.
+    /// Records a result for cache export.
     pub fn note(&self, key: &Digest, (image, id): (&Digest, &Digest), description: &str) {
         let known = Known { image: image.clone(), id: id.clone(), description: description.to_owned(), layers: None };
         self.steps().insert(key.clone(), known);
     }
 
-    /// All results, with the layers that are on this host or in a cache of another one. Blocking.
+    /// All results, with the layers that are available locally or in a remote cache. Blocking.
     pub fn known_steps(&self) -> Steps {
         let images = self.builder.engine.images();
         let mut steps = self.steps().clone();
@@ -240,7 +239,7 @@ fn diff_ids(builder: &Builder, image: &Digest) -> Option<Vec<Digest>> {
     Some(builder.engine.images().step_layers(image).ok()?.into_iter().map(|layer| layer.diff_id).collect())
 }
 
-/// Steps without the cache begin with new cache mounts, which the steps of the build then share.
+/// Steps that bypass the cache start with fresh cache mounts, which are then shared within the build.
 async fn reset_cache_mounts(builder: &Builder, graph: &Graph) -> Result<(), BuildError> {
     let mut ids = BTreeSet::new();
     for node in graph.nodes.iter().filter(|node| node.ignore_cache) {
@@ -253,10 +252,10 @@ async fn reset_cache_mounts(builder: &Builder, graph: &Graph) -> Result<(), Buil
     }
     let cache = builder.cache.clone();
     let reset = move || ids.iter().try_for_each(|id| cache.reset_mount(id));
-    copy::blocking(move || reset().map_err(BuildError::io("empty a cache mount"))).await
+    copy::blocking(move || reset().map_err(BuildError::io("reset a cache mount"))).await
 }
 
-/// Reads the caches of other hosts. A build also runs without them.
+/// Imports remote caches. A failure does not fail the build.
 async fn imported(builder: &Builder, client: &dyn Client, places: &[CachePlace], listener: &Listener) -> Imported {
     let mut imported = Imported::default();
     for place in places {
@@ -268,7 +267,7 @@ async fn imported(builder: &Builder, client: &dyn Client, places: &[CachePlace],
     imported
 }
 
-/// Runs every step after its inputs. The first failure ends the others.
+/// Runs every step after its inputs. The first failure cancels the rest.
 async fn all(job: &Arc<Job>) -> Result<Vec<Option<Arc<Made>>>, BuildError> {
     let nodes = &job.graph.nodes;
     let mut results: Vec<Option<Arc<Made>>> = nodes.iter().map(|_| None).collect();
@@ -294,7 +293,7 @@ async fn all(job: &Arc<Job>) -> Result<Vec<Option<Arc<Made>>>, BuildError> {
     }
 }
 
-/// Runs a step within the limits of builds, and tells its failure.
+/// Runs a step within the build limits and reports any failure.
 async fn attempt<T>(
     job: &Arc<Job>,
     index: usize,
@@ -314,7 +313,7 @@ async fn made(job: &Arc<Job>, index: usize, inputs: &[Arc<Made>]) -> Result<Made
     let node = job.graph.nodes.get(index).ok_or(BuildError::Interrupted)?;
     if let Step::Context { name } = &node.step {
         let paths = job.graph.contexts.get(name).cloned().unwrap_or_default();
-        // Named contexts have `.dockerignore` files of their own, which their client applies.
+        // Named contexts have their own `.dockerignore` files, which the client applies.
         let ignore = job.ignore.clone().filter(|_| name == "context");
         return Ok(Made::files(job.client.files(name, Wanted { paths, ignore }).await?));
     }

@@ -1,4 +1,4 @@
-//! The images of a build: files of the last steps with a configuration and names.
+//! Assembles the final images of a build from the files of the last steps, a configuration and names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,14 +14,14 @@ use crate::execute::{Job, Made};
 use crate::step::key;
 use crate::{Builder, Built, Caches, Client, PlatformImage, epoch};
 
-/// The steps of a build, for caches of other hosts.
+/// A build's steps, retained for cache export.
 pub struct Kept {
     steps: Steps,
     imported: Arc<Imported>,
     _made: Vec<Option<Arc<Made>>>,
 }
 
-/// Makes the images of all platforms. That of this host gets the names, or the first one.
+/// Creates the images for all platforms. The names go to this host's platform, or else the first one.
 pub async fn finish(
     job: &Arc<Job>,
     results: Vec<Option<Arc<Made>>>,
@@ -37,7 +37,7 @@ pub async fn finish(
     };
     let host = job.builder.engine.images().platform();
     let suits = |(_, result): &(usize, &BuildResult)| host.suits(&result.platform);
-    // Of equal ones, the first.
+    // On a tie, pick the first.
     let main = job.graph.results.iter().enumerate().rev().max_by_key(suits).map_or(0, |(index, _)| index);
     let (mut roots, mut clamped) = (Vec::new(), BTreeMap::new());
     for result in &job.graph.results {
@@ -68,7 +68,7 @@ pub async fn finish(
     Ok(Built { image, hold, platforms, graph: Arc::clone(&job.graph), kept })
 }
 
-/// The image of a platform, with the layers of `parts`.
+/// Creates the image for one platform from the layers of `parts`.
 async fn one(
     job: &Job,
     result: &BuildResult,
@@ -142,7 +142,7 @@ fn finished(
             serde_json::to_vec(&whole)
         }),
     };
-    // It has only texts and numbers, so it always has a JSON form.
+    // Serialization cannot fail, because the value contains only strings and numbers.
     text.unwrap_or_default()
 }
 
@@ -152,10 +152,10 @@ fn layers(images: &ImageStore, image: &Digest) -> Result<BTreeSet<Digest>, Build
 }
 
 impl Builder {
-    /// The images of a build with other manifests. `formats`: one for each platform.
+    /// Rewrites the manifests of a build's images. `formats` has one entry per platform.
     ///
     /// # Errors
-    /// If a layer is damaged, or the disk refuses.
+    /// Fails if a layer is corrupt, or on an I/O error.
     pub async fn reformat(&self, built: &Built, formats: Vec<StepFormat>) -> Result<Built, BuildError> {
         let mut platforms = Vec::new();
         for (one, format) in built.platforms.iter().zip(formats) {
@@ -171,10 +171,10 @@ impl Builder {
         Ok(Built { image, hold, platforms, graph: Arc::clone(&built.graph), kept: None })
     }
 
-    /// Writes the cache of a build that was asked to keep its steps. Answers the digest and length of its manifest.
+    /// Exports the cache of a build that retained its steps. Returns the digest and size of the cache manifest.
     ///
     /// # Errors
-    /// If its place refuses it.
+    /// Fails if the destination rejects it.
     pub async fn write_cache(
         &self,
         built: &Built,

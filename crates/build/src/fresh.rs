@@ -1,4 +1,5 @@
-//! Copies to a new path of a file system. Their files go from the source into the layer, and not through a container.
+//! Fast path for copies to a path that does not exist yet. The files go directly from the source into the layer,
+//! without a container.
 
 use std::io::Write;
 use std::os::fd::AsFd as _;
@@ -9,27 +10,27 @@ use stack_images::tar_reader::{Entry, Kind, TarReader};
 
 use crate::sources::described;
 
-/// The most links and directories above a destination.
+/// Maximum number of symlinks and directories above a destination.
 const DEEPEST: usize = 64;
 
-/// A new place in a file system.
+/// A destination that does not exist yet.
 #[derive(Default)]
 pub struct Fresh {
-    /// The directories that lead to it, the outermost first, as the layer describes them.
+    /// Layer entries for its parent directories, outermost first.
     pub above: Vec<Entry>,
-    /// The path of the files in the layer, without a slash at its start.
+    /// The path in the layer, without a leading slash.
     pub path: String,
 }
 
-/// The owner and mode of directories that are made.
+/// The owner and mode for newly created directories.
 #[derive(Clone, Copy)]
 pub struct Made {
     pub owner: Option<(u32, u32)>,
     pub mode: u32,
 }
 
-/// Checks a destination. `directory`: the directory for the files. `name`: the name of a single file. None if the destination exists
-/// and is no empty directory, or if its path has a symbolic link.
+/// Checks whether a destination qualifies. `directory` is the target directory and `name` the name of a single file.
+/// Returns `None` if the destination exists and is not an empty directory, or if its path contains a symlink.
 pub fn look(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -> Option<Fresh> {
     let parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
     if parts.len() > DEEPEST
@@ -50,7 +51,7 @@ pub fn look(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -
             }
             entry(files, &path)?
         } else {
-            // As with mkdir(2).
+            // Inherit the group from a setgid parent, as mkdir(2) does.
             let setgid = above.last().filter(|parent| parent.mode & nix::libc::S_ISGID != 0);
             let (user, group) = made.owner.unwrap_or((0, setgid.map_or(0, |parent| parent.group)));
             let mode = made.mode | setgid.map_or(0, |_| nix::libc::S_ISGID);
@@ -65,14 +66,14 @@ pub fn look(files: Files<'_>, directory: &str, name: Option<&str>, made: Made) -
     is_new.then_some(Fresh { above, path })
 }
 
-/// A directory with a new entry has a new time.
+/// Updates the mtime of a directory that gains an entry.
 fn touch(directory: Option<&mut Entry>) {
     if let Some(directory) = directory {
         directory.modified = described("", 0, 0).modified;
     }
 }
 
-/// A directory as an archive describes it.
+/// The archive entry for a directory.
 fn entry(files: Files<'_>, path: &str) -> Option<Entry> {
     let mut packer = Packer::new(Vec::new());
     packer.one(files.open(path).ok()?.as_fd(), path.as_bytes()).ok()?;
@@ -80,7 +81,7 @@ fn entry(files: Files<'_>, path: &str) -> Option<Entry> {
 }
 
 impl Fresh {
-    /// Describes the directories that lead to the place.
+    /// Writes the entries for the parent directories.
     pub fn begin(&self, packer: &mut Packer<&mut dyn Write>) -> std::io::Result<()> {
         self.above.iter().try_for_each(|entry| packer.archive().entry(entry))
     }

@@ -1,5 +1,5 @@
-//! Files of earlier build contexts. Each is the directory `kept/NAME`. A build takes it, and puts it back at its end. The file
-//! `kept/NAME.digests` has the digests of its files.
+//! Cached build contexts, each stored as the directory `kept/NAME`. A build takes the directory and puts it back when
+//! it ends. `kept/NAME.digests` holds the file digests.
 
 use std::fs;
 use std::io;
@@ -8,46 +8,46 @@ use std::time::SystemTime;
 
 use crate::digests::Digests;
 
-/// The most kept contexts. The oldest is removed first.
+/// Maximum number of cached contexts. The oldest is evicted first.
 const MOST: usize = 16;
 
-/// The ending of the names of digests.
+/// Extension of the digest files.
 const DIGESTS: &str = "digests";
-/// The ending of the names of files that are being removed.
+/// Extension of directories that are being removed.
 const REMOVED: &str = "old";
 
-/// The digests of kept files.
+/// Loads the digests of a cached context.
 pub fn digests(kept: &Path) -> Digests {
     Digests::read(&kept.with_extension(DIGESTS))
 }
 
-/// Moves the files to an empty directory, if there are some.
+/// Moves a cached context, if there is one, into an empty directory.
 pub fn take(kept: &Path, to: &Path) {
     match fs::rename(kept, to) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            tracing::warn!(%error, "the files of an earlier build cannot be used");
+            tracing::warn!(%error, "cannot reuse the files of a previous build");
         }
         _ => {}
     }
 }
 
-/// Keeps the files of a directory. If another build with this name ended earlier, its files stay.
+/// Caches a directory. If another build with this name finished first, its files are kept instead.
 pub fn put(from: &Path, kept: &Path, digests: Option<&Digests>) {
     let Some(parent) = kept.parent() else { return };
     let moved = fs::create_dir_all(parent).and_then(|()| fs::rename(from, kept));
     if moved.is_ok() {
-        // The time of its end decides about its removal.
+        // Eviction is based on when the build ended.
         let _ = fs::File::open(kept).and_then(|directory| directory.set_modified(SystemTime::now()));
         if let Some(Err(error)) = digests.map(|digests| digests.write(&kept.with_extension(DIGESTS))) {
-            tracing::warn!(%error, "the next build reads all files again");
+            tracing::warn!(%error, "could not save file digests; the next build will read all files again");
         }
-        // Some disks need minutes to remove 100,000 files.
+        // Trim in the background, because some disks take minutes to remove 100,000 files.
         let parent = parent.to_owned();
         std::thread::spawn(move || trim(&parent));
     }
 }
 
-/// Removes the oldest ones above the limit.
+/// Evicts the oldest contexts beyond the limit.
 pub fn trim(parent: &Path) {
     let contexts = paths(parent).filter(|path| path.extension().is_none());
     let mut all: Vec<_> =
@@ -55,30 +55,30 @@ pub fn trim(parent: &Path) {
     all.sort();
     for (_, path) in all.iter().take(all.len().saturating_sub(MOST)) {
         if let Err(error) = remove(path) {
-            tracing::warn!(%error, "the files of an old build are still there");
+            tracing::warn!(%error, "could not remove the files of an old build");
         }
         let _ = fs::remove_file(path.with_extension(DIGESTS));
     }
 }
 
-/// Removes one. Its name goes first, so no build takes what an interrupted removal leaves.
+/// Removes a cached context. It is renamed first, so that no build picks up a partially removed one.
 pub fn remove(kept: &Path) -> io::Result<()> {
     let old = kept.with_extension(REMOVED);
     match fs::rename(kept, &old) {
-        // A build has it, or another removal.
+        // A build or another removal already took it.
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
         renamed => renamed.and_then(|()| fs::remove_dir_all(old)),
     }
 }
 
-/// Removes what a killed daemon leaves: notes without a directory, and half of a removal.
+/// Removes leftovers from a crash: digest files without a directory, and partially removed contexts.
 pub fn remove_left(parent: &Path) {
     let is_left =
         |path: &PathBuf| path.extension().is_some_and(|ending| ending == REMOVED || !path.with_extension("").exists());
     for path in paths(parent).filter(is_left) {
         let removed = if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) };
         if let Err(error) = removed {
-            tracing::warn!(%error, "the files of an old build are still there");
+            tracing::warn!(%error, "could not remove the files of an old build");
         }
     }
 }
@@ -87,7 +87,7 @@ fn paths(parent: &Path) -> impl Iterator<Item = PathBuf> {
     fs::read_dir(parent).into_iter().flatten().flatten().map(|entry| entry.path())
 }
 
-/// Removes all.
+/// Removes all cached contexts.
 pub fn clear(parent: &Path) -> io::Result<()> {
     paths(parent).filter(|path| path.extension().is_none()).try_for_each(|path| remove(&path))?;
     remove_left(parent);

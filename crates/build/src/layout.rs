@@ -1,4 +1,4 @@
-//! Base images from a directory of the client with an OCI image layout: `--build-context NAME=oci-layout://PATH`.
+//! Base images from an OCI image layout on the client: `--build-context NAME=oci-layout://PATH`.
 
 use stack_images::StepLayer;
 use stack_images::steps::NewStep;
@@ -10,12 +10,12 @@ use crate::exchange::{CachePlace, document, fetch};
 use crate::step::key;
 use crate::{Builder, Client};
 
-/// The start of the names of such images. `STORE[:TAG]@DIGEST` follows. No registry can have this name.
+/// Name prefix of such images, followed by `STORE[:TAG]@DIGEST`. It cannot collide with a real registry.
 pub const OCI_LAYOUT: &str = "stack.invalid/layout/";
-/// The most indexes on the way to a manifest.
+/// Maximum nesting depth of indexes.
 const MAX_INDEXES: usize = 4;
 
-/// Gets the image `STORE[:TAG]@DIGEST` into the cache.
+/// Imports the image `STORE[:TAG]@DIGEST` into the cache.
 pub async fn import(builder: &Builder, client: &dyn Client, name: &str, platform: &Platform) -> Result<Stored, String> {
     let told = |error: &dyn std::error::Error| stack_faults::full_text(error);
     let (store, digest) = name.split_once('@').ok_or("its name has no digest")?;

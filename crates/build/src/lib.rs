@@ -1,7 +1,8 @@
-//! Builds images from Dockerfiles with the engine of this host.
+//! Builds images from Dockerfiles using this host's engine.
 //!
-//! `plan` gets base images until the Dockerfile becomes a graph. `execute` runs its steps, `run` and `copy` are the kinds of steps.
-//! `cache` finds results of earlier builds. A result is an image that belongs to a pin of the image store.
+//! `plan` resolves base images and turns the Dockerfile into a graph. `execute` runs its steps, which are implemented
+//! in `run` and `copy`. `cache` finds the results of earlier builds. A result is an image held by a pin in the image
+//! store.
 
 mod cache;
 mod cache_filter;
@@ -61,25 +62,25 @@ pub use crate::received::{Agents, Listing, ReceiveError, Received, ReceivedBuild
 use crate::cache::{Cache, Hold};
 use crate::finish::Kept;
 
-/// The usual limit of the cache, in bytes.
+/// The default cache size limit, in bytes.
 pub const CACHE_LIMIT: u64 = 20 << 30;
 
-/// The keys of SSH servers, for all users of the host.
+/// The system-wide SSH known_hosts file.
 const KNOWN_HOSTS: &str = "/etc/ssh/ssh_known_hosts";
 
-/// What to build.
+/// A build request.
 pub struct Request {
-    /// The files.
+    /// The source of the build's files.
     pub client: Arc<dyn Client>,
-    /// Options of the Dockerfile.
+    /// Dockerfile options.
     pub options: Options,
-    /// Names of the image. None if the result stays in the cache only, for its files.
+    /// Names for the image. With `None`, the result stays only in the cache, so that its files can be used.
     pub names: Option<Vec<Reference>>,
-    /// Whether base images are pulled although the host has them.
+    /// Whether to pull base images even if they exist locally.
     pub pull: bool,
-    /// Limits of each `RUN`.
+    /// Resource limits for each `RUN`.
     pub resources: Resources,
-    /// Caches of other hosts.
+    /// Remote caches.
     pub caches: Caches,
     /// Whether the client permits `RUN --security=insecure`.
     pub privileged: bool,
@@ -87,33 +88,33 @@ pub struct Request {
     pub network: Option<StepNetwork>,
 }
 
-/// A network of the engine for `RUN`.
+/// An engine network for `RUN`.
 #[derive(Debug, Clone)]
 pub enum StepNetwork {
-    /// One with a name.
+    /// A named network.
     Named(Box<NetworkEndpoint>),
-    /// That of a running container.
+    /// The network of a running container.
     Container(ContainerId),
 }
 
-/// The use of caches that hosts exchange.
+/// Remote cache settings.
 #[derive(Debug, Clone, Default)]
 pub struct Caches {
-    /// Those to read.
+    /// Caches to import.
     pub from: Vec<CachePlace>,
-    /// Whether the image gets the cache of its steps.
+    /// Whether to embed an inline cache in the image.
     pub inline: bool,
-    /// Whether [`Builder::write_cache`] follows.
+    /// Whether [`Builder::write_cache`] will be called.
     pub is_written: bool,
-    /// Whether the cache of this host only counts for the layers of the images in `from`, as in Docker's classic builder.
+    /// Whether local cache hits are restricted to layers of the images in `from`, as in Docker's classic builder.
     pub is_exclusive: bool,
 }
 
 /// The result of a build.
 pub struct Built {
-    /// The image. Of several platforms, it is the one for this host, or the first.
+    /// For a multi-platform build, the image for this host's platform, or else the first.
     pub image: Image,
-    /// Keeps it in the cache.
+    /// Protects the result from pruning.
     hold: Arc<Hold>,
     /// The images of all platforms.
     pub platforms: Vec<PlatformImage>,
@@ -122,21 +123,19 @@ pub struct Built {
     kept: Option<Kept>,
 }
 
-/// The image of a platform.
+/// The image for one platform.
 pub struct PlatformImage {
-    /// The platform.
     pub platform: Platform,
-    /// The image.
     pub image: Image,
-    /// Keeps it in the cache.
+    /// Protects the result from pruning.
     hold: Arc<Hold>,
 }
 
-/// The start of names of results. No registry can have this name.
+/// Name prefix of build results. It cannot collide with a real registry.
 const RESULT: &str = "stack.invalid/result@";
 
 impl Built {
-    /// A name for Dockerfiles of other builds, as long as this one is there.
+    /// A name that other builds can use in their Dockerfiles while this value exists.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{RESULT}{}", self.image.digest)
@@ -144,103 +143,91 @@ impl Built {
 }
 
 impl PlatformImage {
-    /// A name for Dockerfiles of other builds, as long as this one is there.
+    /// A name that other builds can use in their Dockerfiles while this value exists.
     #[must_use]
     pub fn name(&self) -> String {
         format!("{RESULT}{}", self.image.digest)
     }
 }
 
-/// What happens in a build.
+/// A build progress event.
 #[derive(Debug, Clone)]
 pub enum Event {
-    /// A cache of another host was read.
+    /// A remote cache was imported.
     Cache {
-        /// The text for people.
+        /// Human-readable description.
         title: String,
-        /// The reason if it failed.
+        /// The error, if it failed.
         problem: Option<String>,
     },
-    /// A base image is pulled.
-    Pull {
-        /// Its name.
-        reference: String,
-        /// The progress.
-        progress: PullProgress,
-    },
+    /// A base image is being pulled.
+    Pull { reference: String, progress: PullProgress },
     /// A pull ended.
     Pulled {
         /// The name of the image.
         reference: String,
-        /// The reason if it failed.
+        /// The error, if it failed.
         problem: Option<String>,
     },
-    /// An option has no effect.
-    Unused {
-        /// The warning.
-        text: String,
-    },
-    /// Findings of the checks.
+    /// An option was ignored.
+    Unused { text: String },
+    /// Warnings from the Dockerfile checks.
     Warnings {
         /// The name of the Dockerfile.
         file: String,
         /// The Dockerfile.
         text: Vec<u8>,
-        /// The findings.
         warnings: Vec<Warning>,
     },
-    /// Something about a step.
+    /// An event of one step.
     Step {
-        /// Its number, from 1.
+        /// The step number, starting at 1.
         number: usize,
         /// The number of steps.
         total: usize,
-        /// Identifies it.
+        /// The step's unique id.
         id: Digest,
-        /// What happens.
         what: StepEvent,
     },
 }
 
-/// What happens in a step.
+/// An event in a step's lifecycle.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StepEvent {
-    /// It starts.
+    /// The step started.
     Started {
         /// `[build 2/5] RUN make`
         description: String,
-        /// The steps whose results it needs.
+        /// The steps that it depends on.
         inputs: Vec<Digest>,
     },
-    /// Its result is in the cache.
+    /// The result was found in the cache.
     Cached,
-    /// Its container runs.
+    /// The step's container is running.
     Running {
         /// The id of the container.
         container: String,
     },
-    /// Its command writes.
+    /// Output of the step's command.
     Output {
-        /// The bytes.
         bytes: Vec<u8>,
-        /// Whether they go to standard error.
+        /// Whether the output is from stderr.
         is_stderr: bool,
     },
-    /// It succeeded.
+    /// The step succeeded.
     Done {
-        /// The hexadecimal id of its image.
+        /// The hex id of the step's image.
         image: String,
     },
-    /// It failed.
+    /// The step failed.
     Failed {
         /// The first and the last line of its instruction.
         lines: (u32, u32),
-        /// The reason.
         problem: String,
     },
 }
 
-/// Where a build tells what happens. A listener that does not listen stops it.
+/// The channel for build events. The build blocks if the receiver stops reading.
 pub type Listener = mpsc::Sender<Event>;
 
 /// Builds images. Clones share the cache.
@@ -252,7 +239,7 @@ pub struct Builder {
     cleaned: Arc<OnceCell<()>>,
     limits: Limits,
     permits_privileged: bool,
-    /// The keys of SSH servers.
+    /// Path of the SSH known_hosts file.
     known_hosts: PathBuf,
 }
 
@@ -272,57 +259,57 @@ impl Builder {
         }
     }
 
-    /// The same with other limits.
+    /// Sets the resource limits.
     #[must_use]
     pub fn with_limits(self, limits: Limits) -> Self {
         Self { limits, ..self }
     }
 
-    /// The same, which can run steps with all privileges of the host.
+    /// Sets whether steps may run privileged.
     #[must_use]
     pub fn with_privileged_steps(self, permits_privileged: bool) -> Self {
         Self { permits_privileged, ..self }
     }
 
-    /// The same with another list of SSH servers and their keys.
+    /// Sets the SSH known_hosts file.
     #[must_use]
     pub fn with_known_hosts(self, known_hosts: PathBuf) -> Self {
         Self { known_hosts, ..self }
     }
 
-    /// Whether steps can have all privileges of the host.
+    /// Whether steps may run privileged.
     #[must_use]
     pub fn permits_privileged(&self) -> bool {
         self.permits_privileged
     }
 
-    /// Removes what interrupted builds of an earlier daemon left. Only the first call does something; builds wait for it.
+    /// Removes leftovers of builds interrupted by a daemon restart. It runs only once, and builds wait for it.
     pub async fn clean(&self) {
         let clean = async || {
             container::remove_left(&self.engine).await;
-            // Files of builds can be setuid programs, so only root can enter.
+            // Build files may include setuid binaries, so only root gets access.
             let private = || {
                 std::fs::create_dir_all(&self.directory)?;
                 std::fs::set_permissions(&self.directory, std::os::unix::fs::PermissionsExt::from_mode(0o700))
             };
             if let Err(error) = private() {
-                tracing::warn!(%error, "the directory of builds could not be made");
+                tracing::warn!(%error, "could not create the build directory");
             }
             kept::remove_left(&self.kept());
             kept::remove_left(&self.cache.mounts);
             kept::trim(&self.kept());
             if let Err(error) = private::remove_left(&self.secrets()) {
-                tracing::warn!(%error, "old secrets of builds could not be removed");
+                tracing::warn!(%error, "could not remove old build secrets");
             }
             match std::fs::remove_dir_all(self.contexts()) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(%error, "old build contexts could not be removed");
+                    tracing::warn!(%error, "could not remove old build contexts");
                 }
                 _ => {}
             }
-            // Kept, so that a host without builds looks the same at all times.
+            // Recreate it now, so that an idle host always has the same directory layout.
             if let Err(error) = std::fs::create_dir_all(self.contexts()) {
-                tracing::warn!(%error, "the directory of build contexts could not be made");
+                tracing::warn!(%error, "could not create the build context directory");
             }
         };
         self.cleaned.get_or_init(clean).await;
@@ -337,19 +324,16 @@ impl Builder {
         self.engine.run_directory().join("build")
     }
 
-    /// Unpacks a context: an archive, plain or compressed.
+    /// Unpacks a context from an optionally compressed archive.
     ///
     /// # Errors
-    /// If the archive is damaged, or the disk refuses.
+    /// Fails if the archive is corrupt, or on an I/O error.
     pub async fn receive(&self, archive: impl tokio::io::AsyncRead + Send + Unpin) -> Result<Context, BuildError> {
         self.clean().await;
         Context::receive(&self.contexts(), self.limits, archive).await
     }
 
-    /// A context for a client to fill. With a name, it has the files of the last build with this name.
-    ///
-    /// # Errors
-    /// If the disk refuses.
+    /// Creates a context for a client to fill. A named context starts with the files of the last build with that name.
     pub async fn context(&self, name: Option<&str>) -> Result<Context, BuildError> {
         self.clean().await;
         match name {
@@ -358,39 +342,33 @@ impl Builder {
         }
     }
 
-    /// The bytes that a new context may have: builds leave space on the disk.
+    /// The maximum size of a new context, given the disk space that builds must leave free.
     #[must_use]
     pub fn room(&self) -> u64 {
         self.limits.unpacking(&self.directory).bytes
     }
 
-    /// The directory for contexts of earlier builds.
+    /// The directory of cached contexts.
     fn kept(&self) -> PathBuf {
         self.directory.join("kept")
     }
 
-    /// Makes a result one of the host's images, and names it.
-    ///
-    /// # Errors
-    /// If the records cannot be written.
+    /// Records a result as a regular image and tags it.
     pub async fn publish(&self, built: &Built, names: &[Reference]) -> Result<Image, BuildError> {
         let (images, pin, names) = (self.engine.images().clone(), built.hold.pin.clone(), names.to_vec());
         let publish = tokio::task::spawn_blocking(move || images.publish_step(&pin, &names)).await;
         Ok(publish.map_err(|_| BuildError::Interrupted)??)
     }
 
-    /// An archive of a result, for `docker load`. The image has these names there.
-    ///
-    /// # Errors
-    /// If the records cannot be read.
+    /// Prepares an archive of a result for `docker load`, with the given names.
     pub fn save(&self, built: &Built, names: &[Reference]) -> Result<Saving, SaveError> {
         self.engine.images().saving_step(&built.hold.pin, names)
     }
 
-    /// Does something with the files of an image of this host, or of a result that is there.
+    /// Runs a closure on the files of a local image or a retained result.
     ///
     /// # Errors
-    /// If its file system cannot be mounted.
+    /// Fails if its file system cannot be mounted.
     pub async fn with_files<T: Send + 'static>(
         &self,
         image: &Digest,
@@ -405,31 +383,25 @@ impl Builder {
         &self.engine
     }
 
-    /// Builds an image. If the future is dropped, the build ends and leaves only reusable steps.
-    ///
-    /// # Errors
-    /// Why there is no image.
+    /// Builds an image. Dropping the future cancels the build and leaves only reusable steps.
     pub async fn build(&self, request: Request, listener: Listener) -> Result<Built, BuildError> {
         let outcome = execute::build(self, request, listener).await;
         if let Err(error) = self.cache.prune(CACHE_LIMIT, None, CacheFilter::default()).await {
-            tracing::warn!(error = stack_faults::full_text(&error), "the build cache could not be reduced");
+            tracing::warn!(error = stack_faults::full_text(&error), "could not trim the build cache");
         }
         outcome
     }
 
-    /// The steps in the cache, the least recently used first.
-    ///
-    /// # Errors
-    /// If the records cannot be read.
+    /// The cached steps, least recently used first.
     pub fn cached(&self) -> Result<Vec<Cached>, BuildError> {
         self.cache.list()
     }
 
-    /// The bytes of the cache that a prune keeps: at least `reserved`, at most `max_used`, and so few that `min_free` bytes of the
-    /// disk are free. 0 stands for no such limit.
+    /// The cache size that a prune should keep: at least `reserved`, at most `max_used`, and small enough to leave
+    /// `min_free` bytes of disk space. 0 disables a limit.
     ///
     /// # Errors
-    /// If the records or the free space cannot be read.
+    /// Fails if the records or the free space cannot be read.
     pub async fn bytes_to_keep(&self, reserved: u64, max_used: u64, min_free: u64) -> Result<u64, BuildError> {
         if min_free == 0 {
             return Ok(reserved.max(max_used));
@@ -442,18 +414,19 @@ impl Builder {
         Ok(reserved.max(if max_used == 0 { room } else { room.min(max_used) }))
     }
 
-    /// The address of the host on the default network of `RUN`, which is made if it is missing.
+    /// The host's address on the default `RUN` network. Creates the network if needed.
     pub async fn host_gateway(&self) -> Option<String> {
         let network = self.engine.networks().create_network(run::NETWORK).await;
-        let network = network.inspect_err(|error| tracing::warn!(%error, "builds have no `host-gateway`")).ok()?;
+        let network =
+            network.inspect_err(|error| tracing::warn!(%error, "`host-gateway` is unavailable for builds")).ok()?;
         network.pools().next().map(|pool| pool.gateway.to_string())
     }
 
-    /// Removes the least recently used steps until `keep` bytes are left. `before`: only those last used before this time, in
-    /// seconds since 1970. Steps of running builds stay.
+    /// Removes the least recently used steps until `keep` bytes remain. `before` restricts this to steps last used
+    /// before that Unix time. Steps of running builds are kept.
     ///
     /// # Errors
-    /// If the records cannot be written, or space cannot be freed.
+    /// Fails if the records cannot be written or space cannot be freed.
     pub async fn prune(&self, keep: u64, before: Option<u64>, filter: CacheFilter) -> Result<Pruned, BuildError> {
         if keep == 0 && before.is_none() && filter.matches_contexts() {
             kept::clear(&self.kept()).map_err(BuildError::io("remove the files of earlier builds"))?;

@@ -1,6 +1,6 @@
-//! Pure. Modes of `COPY --chmod`: an octal number, or changes as in chmod(1).
+//! Pure. `COPY --chmod` modes: octal, or symbolic as in chmod(1).
 
-/// The mode of a file after a change. None if the text is none.
+/// Applies a mode string to a file's mode. `None` if the string is invalid.
 pub fn changed(text: &str, before: u32, is_directory: bool) -> Option<u32> {
     if let Ok(mode) = u32::from_str_radix(text, 8) {
         return Some(mode);
@@ -8,7 +8,7 @@ pub fn changed(text: &str, before: u32, is_directory: bool) -> Option<u32> {
     text.split(',').try_fold(before, |mode, change| one(change, mode, is_directory))
 }
 
-/// The bits of users: read, write, execute, and the special bit.
+/// Applies one symbolic clause to the read, write, execute and special bits.
 fn one(change: &str, mut mode: u32, is_directory: bool) -> Option<u32> {
     let start = change.find(['+', '-', '='])?;
     let (who, mut rest) = change.split_at(start);

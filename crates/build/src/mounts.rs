@@ -19,17 +19,17 @@ use crate::execute::{Job, Place};
 use crate::private::Private;
 use crate::step::{Source, key};
 
-/// What the mounts of a command need until it ends.
+/// Resources that a command's mounts hold until it exits.
 #[derive(Default)]
 pub struct Held {
     turns: Vec<OwnedMutexGuard<()>>,
     directories: Vec<TempDir>,
     caches: Vec<Used>,
-    /// Made with the first secret or agent.
+    /// Created for the first secret or agent.
     private: Option<Private>,
-    /// Variables with secrets, and the files with their values.
+    /// Secret environment variables and the files that hold their values.
     pub secret_variables: BTreeMap<String, PathBuf>,
-    /// Variables of optional secrets that the build lacks.
+    /// Variables for optional secrets that were not provided.
     pub empty_variables: Vec<String>,
     /// The socket of the first agent.
     pub agent_socket: Option<String>,
@@ -38,14 +38,15 @@ pub struct Held {
 impl Held {
     fn private(&mut self, job: &Job) -> Result<&mut Private, BuildError> {
         if self.private.is_none() {
-            let made = Private::new(&job.builder.secrets()).map_err(BuildError::io("make a directory for secrets"))?;
+            let made =
+                Private::new(&job.builder.secrets()).map_err(BuildError::io("create a directory for secrets"))?;
             self.private = Some(made);
         }
         self.private.as_mut().ok_or(BuildError::Interrupted)
     }
 }
 
-/// Prepares the mounts of a command. `sources`: the files of each one.
+/// Prepares a command's mounts. `sources` holds the files for each mount.
 pub async fn mounts(
     job: &Job,
     step: &RunStep,
@@ -62,7 +63,7 @@ pub async fn mounts(
         writable_below: false,
         mapped: true,
     };
-    // In order, so two steps never wait for each other.
+    // Lock in sorted order to avoid deadlocks between steps.
     let alone: BTreeSet<Digest> = step
         .mounts
         .iter()
@@ -83,7 +84,7 @@ pub async fn mounts(
             }
             Mount::Bind { source, target, read_only, .. } => {
                 let source = match &files.ok_or(BuildError::Interrupted)?.place {
-                    // The command changes a copy.
+                    // A writable mount gets a copy.
                     place if !read_only => {
                         let (copy, path) = copy::duplicate(job, place, source, line).await?;
                         held.directories.push(copy);
@@ -109,7 +110,7 @@ pub async fn mounts(
             Mount::Secret { id, target, environment, required, access } => {
                 let Some(content) = job.client.secret(id).await? else {
                     if *required {
-                        let hint = "pass it with `--secret`; the classic builder has no secrets";
+                        let hint = "pass it with `--secret`; the classic builder does not support secrets";
                         return Err(refused(format!("the build has no secret `{id}` ({hint})")));
                     }
                     held.empty_variables.extend(environment.clone());
@@ -126,13 +127,13 @@ pub async fn mounts(
             Mount::Ssh { id, target, required, access } => {
                 if !job.client.has_agent(id).await? {
                     if *required {
-                        let hint = "pass it with `--ssh`; the classic builder has none";
+                        let hint = "pass it with `--ssh`; the classic builder does not support SSH agents";
                         return Err(refused(format!("the build has no SSH agent `{id}` ({hint})")));
                     }
                     continue;
                 }
                 let path = held.private(job)?.agent(&job.client, id, *access);
-                let path = path.map_err(BuildError::io("make the socket of an SSH agent"))?;
+                let path = path.map_err(BuildError::io("create the socket of an SSH agent"))?;
                 held.agent_socket.get_or_insert_with(|| target.clone());
                 (target, false, bind(path))
             }
@@ -155,12 +156,12 @@ pub async fn mounts(
     Ok(all)
 }
 
-/// Directories of builds are for all their containers.
+/// Build directories are shared by all containers of a build.
 fn relabel(source: &ContainerMountSource) -> Option<Relabel> {
     matches!(source, ContainerMountSource::Bind { .. }).then_some(Relabel::Shared)
 }
 
-/// The directory of a cache mount. Mounts of one id share it only if they would begin with the same owner, mode and files.
+/// The directory for a cache mount. Mounts with the same id share it only if their initial owner, mode and files match.
 async fn cache(
     job: &Job,
     id: &str,
@@ -188,10 +189,10 @@ async fn cache(
     if !first.is_dir() {
         return Err(BuildError::Copy {
             line,
-            problem: format!("the source of the cache mount `{id}` is no directory"),
+            problem: format!("the source of the cache mount `{id}` is not a directory"),
         });
     }
-    // It gets its name last, so a crash leaves no directory with the wrong owner.
+    // Rename it into place last, so that a crash cannot leave a directory with the wrong owner.
     let publish = || {
         if seed.is_none_or(|(_, path)| path == "/") {
             chown(&first, Some(uid), Some(gid))?;
@@ -200,6 +201,6 @@ async fn cache(
         fs::create_dir_all(&cache.mounts)?;
         fs::rename(&first, &used.path)
     };
-    publish().map_err(BuildError::io("make the directory of a cache mount"))?;
+    publish().map_err(BuildError::io("create the directory of a cache mount"))?;
     Ok(used)
 }

@@ -1,4 +1,4 @@
-//! Gets base images until the Dockerfile is a graph of steps.
+//! Resolves base images and turns the Dockerfile into a graph of steps.
 
 use stack_dockerfile::{
     BaseImage, Dockerfile, Graph, Ignore, ImageConfiguration, Images, MissingImage, Plan, other_frontend, plan,
@@ -13,16 +13,15 @@ use crate::error::BuildError;
 use crate::layout::{self, OCI_LAYOUT};
 use crate::{Builder, Event, Listener, RESULT, Request};
 
-/// A graph, and what keeps its base images.
+/// A graph and the guards that retain its base images.
 pub struct Planned {
     pub graph: Graph,
     pub leases: Vec<Lease>,
     pub held: Vec<Hold>,
-    /// The `.dockerignore` file.
     pub ignore: Option<(Vec<u8>, Ignore)>,
 }
 
-/// Reads the Dockerfile and `.dockerignore` of a client, and plans the build.
+/// Reads a client's Dockerfile and `.dockerignore`, and plans the build.
 pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listener) -> Result<Planned, BuildError> {
     let Texts { name: file, dockerfile: text, ignore } = request.client.texts().await?;
     let frontend = other_frontend(&stack_dockerfile::decode(&text), &request.options).map(|name| {
@@ -79,14 +78,14 @@ pub async fn planned(builder: &Builder, request: &mut Request, listener: &Listen
             };
             leases.push(builder.engine.images().lease(&image.digest).map_err(stack_images::CommitError::from)?);
             let configuration = ImageConfiguration::read(&image.raw_config).map_err(|error| {
-                BuildError::Dockerfile(format!("the configuration of {} is damaged: {error}", one.request.reference))
+                BuildError::Dockerfile(format!("the configuration of {} is corrupt: {error}", one.request.reference))
             })?;
             images.insert(one.request, BaseImage { digest: Some(image.digest), configuration });
         }
     }
 }
 
-/// The image of a `FROM` or `COPY --from`, from the host or its registry.
+/// Gets the image for a `FROM` or `COPY --from`, locally or from its registry.
 async fn base(
     builder: &Builder,
     request: &Request,
@@ -101,7 +100,8 @@ async fn base(
         if has_platform(&image, &wanted.platform) {
             return Ok(image);
         }
-        let what = format!("the result of another build is not for {}: build it for all platforms", wanted.platform);
+        let what =
+            format!("the result of another build is not available for {}: build it for all platforms", wanted.platform);
         return Err(BuildError::NotSupported { line: span.line, what });
     }
     if !request.pull
@@ -112,20 +112,20 @@ async fn base(
     }
     let reference: Reference =
         wanted.reference.parse().map_err(|error| BuildError::Dockerfile(format!("{}: {error}", wanted.reference)))?;
-    // The cluster's images of several platforms are here.
+    // The index of a multi-platform cluster image is stored locally.
     let listed = reference.digest().and_then(|index| images.listed_platform(index, &wanted.platform));
     if let Some(image) = listed.and_then(|listed| images.get(listed.as_str()).ok()) {
         return Ok(image);
     }
     let credentials = request.client.credentials(reference.registry()).await;
     let credentials = credentials.as_ref();
-    // A slow client misses some progress lines.
+    // Drop progress events if the client is slow.
     let told = |progress| drop(listener.try_send(Event::Pull { reference: reference.familiar(), progress }));
     let pull = async {
         if is_native {
             return images.pull(&reference, credentials, &told).await;
         }
-        // Without its tag, which stays with the image for this host.
+        // Pull by digest, so that the tag keeps pointing to the image for this host's platform.
         let digest = images.resolve_platform(&reference, credentials, &wanted.platform).await?;
         images.pull(&reference.only(&digest), credentials, &told).await
     };

@@ -1,4 +1,5 @@
-//! Secrets and SSH agents of a `RUN`. Both are below the run directory, in memory, and removed when the command ends.
+//! Secrets and SSH agent sockets for a `RUN`. Both live in memory under the run directory and are removed when the
+//! command exits.
 
 use std::fs;
 use std::io::{self, Write as _};
@@ -14,7 +15,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use crate::client::Client;
 
-/// A directory in memory. Its files go with it.
+/// A tmpfs directory that is removed on drop.
 pub struct Private {
     path: PathBuf,
     is_mounted: bool,
@@ -22,7 +23,7 @@ pub struct Private {
     agents: Vec<AbortOnDropHandle<()>>,
 }
 
-/// Removes directories that an earlier daemon left.
+/// Removes directories left by a previous daemon.
 pub fn remove_left(parent: &Path) -> io::Result<()> {
     let entries = match fs::read_dir(parent) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -36,7 +37,7 @@ pub fn remove_left(parent: &Path) -> io::Result<()> {
 
 fn remove(path: &Path, is_mounted: bool) -> io::Result<()> {
     if is_mounted {
-        // Without a mount there is nothing to do.
+        // Ignore the error if nothing is mounted.
         let _ = umount2(path, MntFlags::MNT_DETACH);
     }
     fs::remove_dir_all(path)
@@ -66,7 +67,7 @@ impl Private {
         Ok(path)
     }
 
-    /// Makes a socket that leads to an SSH agent of the client.
+    /// Creates a socket that forwards to one of the client's SSH agents.
     pub fn agent(&mut self, client: &Arc<dyn Client>, id: &str, access: Access) -> io::Result<PathBuf> {
         let path = self.next();
         let listener = UnixListener::bind(&path)?;
@@ -78,9 +79,13 @@ impl Private {
                 let (client, id) = (Arc::clone(&client), id.clone());
                 connections.spawn(async move {
                     match client.agent(&id).await {
-                        // Either side may end it.
+                        // Either side may close the connection.
                         Ok(mut remote) => drop(tokio::io::copy_bidirectional(&mut local, &mut remote).await),
-                        Err(error) => tracing::warn!(id, error = stack_faults::full_text(&error), "no SSH agent"),
+                        Err(error) => tracing::warn!(
+                            id,
+                            error = stack_faults::full_text(&error),
+                            "could not connect to the SSH agent"
+                        ),
                     }
                 });
                 while connections.try_join_next().is_some() {}
@@ -99,7 +104,7 @@ impl Drop for Private {
     fn drop(&mut self) {
         self.agents.clear();
         if let Err(error) = remove(&self.path, self.is_mounted) {
-            tracing::warn!(%error, path = %self.path.display(), "secrets of a build step are still there");
+            tracing::warn!(%error, path = %self.path.display(), "could not remove the secrets of a build step");
         }
     }
 }

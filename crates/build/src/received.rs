@@ -1,6 +1,6 @@
-//! Files that clients sent for builds, by their digests. A client lists the files of a context, and sends those that this host
-//! lacks. A build makes its context of them, and of the context of the last build: only what changed is written. Files that no build
-//! used for a while are removed.
+//! Content-addressed store for files that clients send for builds. A client lists the files in a context and sends only
+//! those that this host is missing. A build assembles its context from these files and the previous build's context,
+//! writing only what changed. Files that have not been used for a while are removed.
 
 mod difference;
 
@@ -32,44 +32,38 @@ use crate::error::BuildError;
 use crate::limits::unpack_problem;
 use crate::received::difference::{Change, Difference, order};
 
-/// How many bytes are kept.
+/// Maximum total size in bytes.
 const KEPT: u64 = 10 << 30;
-/// How long a file is kept without a use.
+/// How long an unused file is kept.
 const UNUSED: Duration = Duration::from_secs(14 * 24 * 60 * 60);
-/// A file that was used in this time is never removed: its build may be about to start.
+/// A file used within this period is never removed, because its build may be about to start.
 const SAFE: Duration = Duration::from_secs(60 * 60);
-/// Resolution of the last use of a file.
+/// Granularity of a file's last-used time.
 const TOUCH: Duration = Duration::from_secs(60);
-/// How much is copied at once, in bytes.
+/// Copy chunk size in bytes.
 const PIECE: usize = 128 << 10;
 
-/// Why files for a build were not received.
 #[derive(Debug, thiserror::Error)]
 pub enum ReceiveError {
-    /// A line of the list is wrong.
+    /// A line in the file list is invalid.
     #[error(transparent)]
     Listed(#[from] ListedError),
-    /// What arrives has another form.
-    #[error("the files that arrive have another form than expected")]
+    #[error("the uploaded files are not in the expected format")]
     Form,
-    /// The client went away.
-    #[error("the transfer broke off")]
+    /// The client disconnected.
+    #[error("the connection was interrupted")]
     Broken(#[source] io::Error),
-    /// The files are not here any more.
-    #[error("this host does not have all files of the build any more; build again")]
+    #[error("this host no longer has all files of the build; build again")]
     Gone,
-    /// The disk refused.
     #[error("cannot {action}")]
     Io {
-        /// What was attempted.
+        /// The failed operation.
         action: &'static str,
-        /// The answer.
         source: io::Error,
     },
-    /// The context cannot be made.
     #[error(transparent)]
     Context(#[from] BuildError),
-    /// The daemon ends.
+    /// The daemon is shutting down.
     #[error("the transfer was interrupted")]
     Interrupted,
 }
@@ -80,34 +74,34 @@ impl ReceiveError {
     }
 }
 
-/// What a list of files means to this host.
+/// The response to a file list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listing {
     /// Identifies the context.
     pub context: Digest,
-    /// The files that this host lacks.
+    /// The files that this host is missing.
     pub missing: Vec<Digest>,
 }
 
-/// The files of a host. Clones are the same files.
+/// A host's store of received files. Clones share the same store.
 #[derive(Clone)]
 pub struct Received {
     builder: Builder,
     store: Store,
 }
 
-/// The directory with them.
+/// The store's directory.
 #[derive(Clone)]
 struct Store(PathBuf);
 
 impl Received {
-    /// Keeps the files beside those of the builder.
+    /// Stores the files next to the builder's.
     #[must_use]
     pub fn new(builder: &Builder) -> Self {
         Self { builder: builder.clone(), store: Store(builder.directory.join("received")) }
     }
 
-    /// Does blocking work with what a client sends.
+    /// Processes a client's upload on a blocking thread.
     async fn read<T: Send + 'static>(
         &self,
         sent: impl AsyncRead + Send + Unpin,
@@ -117,7 +111,7 @@ impl Received {
         let (store, (writer, mut reader)) = (self.store.clone(), channel());
         let work = tokio::task::spawn_blocking(move || {
             let outcome = work(store, &mut reader);
-            // The client reads no answer before all that it sends is read.
+            // Drain the input, because the client reads the response only after sending everything.
             let _ = io::copy(&mut reader, &mut io::sink());
             outcome
         });
@@ -127,27 +121,27 @@ impl Received {
         outcome
     }
 
-    /// Reads the list of a context: lines of [`Listed`].
+    /// Reads a context's file list, one [`Listed`] per line.
     ///
     /// # Errors
-    /// If a line is wrong, or the disk refuses.
+    /// Fails if a line is invalid, or on an I/O error.
     pub async fn listing(&self, lines: impl AsyncRead + Send + Unpin) -> Result<Listing, ReceiveError> {
         self.read(lines, |store, lines| store.keep_list(lines)).await
     }
 
-    /// Reads files: for each a line with its digest and size, and its content. Returns the digests of those with other content, which
-    /// changed while they were sent.
+    /// Reads files, each as a line with its digest and size followed by its content. Returns the digests that did not
+    /// match, because those files changed while being sent.
     ///
     /// # Errors
-    /// If the form is wrong, or the disk refuses.
+    /// Fails if the format is invalid, or on an I/O error.
     pub async fn files(&self, sent: impl AsyncRead + Send + Unpin) -> Result<Vec<Digest>, ReceiveError> {
         self.read(sent, |store, sent| store.keep_files(sent)).await
     }
 
-    /// Makes the directory of a context. `name` is that of its last build.
+    /// Materializes a context. `name` identifies the previous build to start from.
     ///
     /// # Errors
-    /// If this host does not have its files.
+    /// Fails if this host does not have all its files.
     pub async fn context(&self, name: &str, context: &Digest) -> Result<Context, ReceiveError> {
         self.builder.clean().await;
         let (store, contexts, context) = (self.store.clone(), self.builder.contexts(), context.clone());
@@ -158,14 +152,14 @@ impl Received {
             .map_err(|_| ReceiveError::Interrupted)?
     }
 
-    /// Removes files that no build used for a while, and above the limit the least recently used ones.
+    /// Removes expired files, then the least recently used ones until the store is within its limit.
     pub async fn collect(&self) {
         let directory = self.store.0.clone();
         let work = move || collect(&directory, KEPT, SystemTime::now());
         match tokio::task::spawn_blocking(work).await {
             Ok(Ok(0)) | Err(_) => {}
-            Ok(Ok(bytes)) => tracing::info!(bytes, "removed unused files of builds"),
-            Ok(Err(error)) => tracing::warn!(%error, "unused files of builds could not be removed"),
+            Ok(Ok(bytes)) => tracing::info!(bytes, "removed unused build files"),
+            Ok(Err(error)) => tracing::warn!(%error, "could not remove unused build files"),
         }
     }
 }
@@ -186,7 +180,7 @@ impl Store {
             fs::create_dir_all(&directory)?;
             NamedTempFile::new_in(&directory)
         };
-        make().map_err(ReceiveError::io("make a file for a build"))
+        make().map_err(ReceiveError::io("create a file for a build"))
     }
 
     fn keep_list(&self, lines: &mut dyn Read) -> Result<Listing, ReceiveError> {
@@ -202,7 +196,7 @@ impl Store {
             }
             last.clone_from(&listed.path);
             context.add(&listed);
-            copy.write_all(&line).map_err(ReceiveError::io("keep the list of files"))?;
+            copy.write_all(&line).map_err(ReceiveError::io("store the file list"))?;
             if let ListedKind::File { digest, bytes } = listed.kind
                 && !missing.contains(&digest)
                 && !touch(&self.file(&digest), Some(bytes))
@@ -210,7 +204,7 @@ impl Store {
                 missing.insert(digest);
             }
         }
-        copy.flush().map_err(ReceiveError::io("keep the list of files"))?;
+        copy.flush().map_err(ReceiveError::io("store the file list"))?;
         drop(copy);
         let context = context.finish();
         keep(kept, &self.list(&context))?;
@@ -226,7 +220,7 @@ impl Store {
             let (digest, bytes): (Digest, u64) = header.ok_or(ReceiveError::Form)?;
             let mut file = self.new_file()?;
             let found =
-                copy_hashed(&mut sent, &mut file, bytes).map_err(ReceiveError::io("keep a file for a build"))?;
+                copy_hashed(&mut sent, &mut file, bytes).map_err(ReceiveError::io("store a file for a build"))?;
             let found = found.ok_or_else(|| ReceiveError::Broken(io::ErrorKind::UnexpectedEof.into()))?;
             if found == digest {
                 keep(file, &self.file(&digest))?;
@@ -237,7 +231,8 @@ impl Store {
         Ok(changed)
     }
 
-    /// The context of an earlier build, its former place, and its list: if possible with the same files, else with the same name.
+    /// Takes a previous build's context, preferring one with the same files, then one with the same name. Also returns
+    /// its old path and its file list.
     fn earlier(
         &self,
         contexts: &Path,
@@ -288,17 +283,17 @@ impl Store {
         Ok(made)
     }
 
-    /// Turns the files of one list into those of another.
+    /// Updates a context from one file list to another.
     fn change(&self, made: &Context, (old, new): (Lines, Lines), limits: UnpackLimits) -> Result<(), ReceiveError> {
         let root = made.root()?;
-        let (mut reader, writer) = io::pipe().map_err(ReceiveError::io("make a pipe"))?;
+        let (mut reader, writer) = io::pipe().map_err(ReceiveError::io("create a pipe"))?;
         std::thread::scope(|scope| {
             let archive = scope.spawn(|| self.archive(Files::new(root.as_fd()), (old, new), writer));
-            // An archive, because its files are resolved below the root of the context.
+            // Go through an archive, because extraction confines paths to the context root.
             let into = Extraction { owner: Some((0, 0)), ..Extraction::default() };
             let archive_reader = BufReader::with_capacity(PIECE, &mut reader);
             let extracted = Files::new(root.as_fd()).extract(archive_reader, "/", limits, into);
-            // Otherwise the other side waits for a reader of its last blocks.
+            // Drain the pipe so that the writer does not block on its last blocks.
             let _ = io::copy(&mut reader, &mut io::sink());
             drop(reader);
             archive.join().map_err(|_| ReceiveError::Interrupted)??;
@@ -307,14 +302,14 @@ impl Store {
         })
     }
 
-    /// Removes what the new list does not have, and writes the rest of the difference as an archive.
+    /// Removes files that are not in the new list, and writes the remaining changes as an archive.
     fn archive(
         &self,
         files: Files<'_>,
         (mut old, mut new): (Lines, Lines),
         writer: io::PipeWriter,
     ) -> Result<(), ReceiveError> {
-        let action = "make the build context";
+        let action = "create the build context";
         let mut archive = TarWriter::new(BufWriter::with_capacity(PIECE, writer));
         let mut difference = Difference::default();
         let (mut before, mut after) = (old.next()?, new.next()?);
@@ -338,7 +333,7 @@ impl Store {
     }
 
     fn write(&self, listed: &Listed, archive: &mut TarWriter<impl Write>) -> Result<(), ReceiveError> {
-        let action = "make the build context";
+        let action = "create the build context";
         archive.entry(&entry(listed)).map_err(ReceiveError::io(action))?;
         let ListedKind::File { digest, bytes } = &listed.kind else { return Ok(()) };
         let place = self.file(digest);
@@ -347,13 +342,13 @@ impl Store {
         if found.as_ref() == Some(digest) {
             return Ok(());
         }
-        // Damaged, for example by a loss of power. Without it the client sends it again.
+        // The file is corrupt, for example after a power loss. Remove it so that the client sends it again.
         let _ = fs::remove_file(&place);
         Err(ReceiveError::Gone)
     }
 }
 
-/// Contexts of earlier builds: `NAME.BOOT.FILES`. They are never synced, so they are only used until the host restarts.
+/// Cached contexts, named `NAME.BOOT.FILES`. They are never synced, so they are valid only until the host reboots.
 struct Kept {
     directory: PathBuf,
     /// The digest of the build's name.
@@ -366,7 +361,7 @@ impl Kept {
         self.directory.join(format!("{}.{}.{}", self.name.hex(), self.boot, files.hex()))
     }
 
-    /// Whether a context is of the same name, and the digest of its files.
+    /// Parses a directory name. Returns whether it has the same build name, and the digest of its files.
     fn read(&self, name: &str) -> Option<(bool, Digest)> {
         let (name, rest) = name.split_once('.')?;
         let (boot, files) = rest.split_once('.')?;
@@ -375,14 +370,14 @@ impl Kept {
     }
 }
 
-/// Differs after each start of the kernel.
+/// The kernel's boot id.
 fn boot() -> String {
     let id = fs::read_to_string("/proc/sys/kernel/random/boot_id");
-    // Without it no other context has the same.
+    // Fall back to a random id, which matches no other context.
     id.map_or_else(|_| format!("{:016x}", rand::random::<u64>()), |id| id.trim().to_owned())
 }
 
-/// The lines of a list. Without a file there are none.
+/// The lines of a file list. Empty if there is no file.
 #[derive(Default)]
 struct Lines(Option<BufReader<File>>, Vec<u8>);
 
@@ -399,26 +394,25 @@ impl Lines {
 
 /// The SSH agents of a client.
 pub trait Agents: Send + Sync {
-    /// Whether there is one with this name.
+    /// Whether an agent with this name exists.
     fn has(&self, name: &str) -> bool;
 
-    /// Connects to one.
+    /// Connects to an agent.
     fn connect(&self, name: &str) -> Agent;
 }
 
-/// A build of files that were received.
+/// A build from previously received files.
 pub struct ReceivedBuild {
-    /// The name of the image. Its next build begins with the files of this one.
+    /// The image name. The next build with this name starts from this build's files.
     pub name: String,
-    /// All files of this host.
+    /// The store of received files.
     pub received: Received,
-    /// The Dockerfile.
     pub texts: Texts,
-    /// The contexts by name. The main one is `context`. Their clients sent nothing that is excluded.
+    /// Contexts by name. The main one is `context`. The client has already omitted excluded files.
     pub contexts: BTreeMap<String, Digest>,
     /// Secrets by their id.
     pub secrets: BTreeMap<String, Vec<u8>>,
-    /// Credentials by the name of the registry.
+    /// Credentials by registry name.
     pub credentials: BTreeMap<String, Credentials>,
     /// SSH agents of the client.
     pub agents: Arc<dyn Agents>,
@@ -456,7 +450,7 @@ impl Client for ReceivedBuild {
     }
 }
 
-/// Reads a whole line. False: there is none.
+/// Reads a full line. Returns false at EOF.
 fn read_line(from: &mut impl io::BufRead, line: &mut Vec<u8>, most: usize) -> Result<bool, ReceiveError> {
     line.clear();
     let most = u64::try_from(most).unwrap_or(u64::MAX);
@@ -466,7 +460,7 @@ fn read_line(from: &mut impl io::BufRead, line: &mut Vec<u8>, most: usize) -> Re
     if line.last() == Some(&b'\n') { Ok(true) } else { Err(ReceiveError::Form) }
 }
 
-/// Copies a number of bytes. None if there are fewer.
+/// Copies and hashes exactly `bytes` bytes. `None` if the input ends early.
 fn copy_hashed(from: &mut impl Read, to: &mut impl Write, bytes: u64) -> io::Result<Option<Digest>> {
     let mut hasher = Hasher::new();
     let mut buffer = vec![0; PIECE.min(usize::try_from(bytes).unwrap_or(PIECE)).max(1)];
@@ -488,10 +482,10 @@ fn keep(file: NamedTempFile, place: &Path) -> Result<(), ReceiveError> {
         }
         file.persist(place).map(drop).map_err(|error| error.error)
     };
-    keep().map_err(ReceiveError::io("keep a file for a build"))
+    keep().map_err(ReceiveError::io("store a file for a build"))
 }
 
-/// Notes a use of a file. False if it is not there, or has another size.
+/// Marks a file as used. Returns false if it is missing or has a different size.
 fn touch(path: &Path, bytes: Option<u64>) -> bool {
     let Ok(status) = fs::metadata(path) else { return false };
     if bytes.is_some_and(|bytes| bytes != status.len()) {
@@ -524,7 +518,7 @@ fn entry(listed: &Listed) -> Entry {
     }
 }
 
-/// Removes unused files, and the oldest ones above the limit. Returns the number of freed bytes.
+/// Removes expired files and the oldest ones beyond the limit. Returns the number of bytes freed.
 fn collect(directory: &Path, limit: u64, now: SystemTime) -> io::Result<u64> {
     let mut all: Vec<(Duration, u64, PathBuf)> = Vec::new();
     let mut open = vec![directory.to_owned()];
@@ -535,7 +529,7 @@ fn collect(directory: &Path, limit: u64, now: SystemTime) -> io::Result<u64> {
         };
         for entry in entries {
             let entry = entry?;
-            // A file can be kept or removed meanwhile.
+            // The file may have been renamed or removed concurrently.
             let Ok(status) = entry.metadata() else { continue };
             if status.is_dir() {
                 open.push(entry.path());
@@ -607,19 +601,19 @@ mod tests {
         assert_eq!(found(&made), [some("one"), some("two"), some("one"), some(""), None]);
         drop(made);
 
-        // The next build begins with these files. Only what changed is read again.
+        // The next build starts from these files and reads only the changed ones.
         fs::write(store.file(&Digest::of(b"one")), "0ne").unwrap();
         let second = missing(&[("a", "one"), ("b", "two"), ("e", ""), ("f", "two")]);
         let made = make(&second.context).unwrap();
         assert_eq!(found(&made), [some("one"), None, None, some(""), some("two")]);
         assert_eq!(made.text("b").unwrap(), Some(b"two".to_vec()));
-        // Another build at the same time, for which the damaged file is sent again.
+        // A concurrent build needs the corrupt file to be sent again.
         assert!(matches!(make(&second.context), Err(ReceiveError::Gone)));
         assert_eq!(missing(&files).missing, digests(&["one"]));
     }
 
     #[test]
-    fn wrong_files_are_not_kept() {
+    fn mismatched_files_are_not_stored() {
         let directory = tempfile::tempdir().unwrap();
         let store = Store(directory.path().to_owned());
         let (one, two) = (Digest::of(b"one"), Digest::of(b"two"));
@@ -636,7 +630,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_removed_when_no_build_used_them_for_a_while_or_there_are_too_many() {
+    fn files_are_evicted_by_age_and_total_size() {
         let directory = tempfile::tempdir().unwrap();
         let place = directory.path().join("files/ab");
         fs::create_dir_all(&place).unwrap();

@@ -1,4 +1,4 @@
-//! Build contexts from a URL: a Git repository, an archive, or a Dockerfile alone.
+//! Remote build contexts: a Git repository, an archive, or a bare Dockerfile.
 
 use std::fs::File;
 use std::io::{Seek as _, Write as _};
@@ -12,18 +12,18 @@ use crate::context::Context;
 use crate::error::BuildError;
 use crate::git::{self, Access};
 
-/// The address without a user, a password and a query, for messages.
+/// The URL without credentials or query, for messages.
 fn shown(url: &str) -> &str {
     let address = url.split(['?', '#']).next().unwrap_or_default();
     address.rsplit('@').next().unwrap_or_default()
 }
 
 impl Builder {
-    /// Fetches a build context. If the file is no archive, it is the Dockerfile. `client` has the SSH agent and the token for Git
-    /// repositories. `note` takes lines for the user.
+    /// Fetches a build context. A file that is not an archive is treated as the Dockerfile. `client` provides the SSH
+    /// agent and token for Git repositories. `note` receives messages for the user.
     ///
     /// # Errors
-    /// If the server does not have it, or the archive is damaged.
+    /// Fails if the server does not have it or the archive is corrupt.
     pub async fn fetch(
         &self,
         url: &str,
@@ -48,7 +48,7 @@ impl Builder {
             .write(true)
             .create_new(true)
             .open(&path)
-            .map_err(BuildError::io("make a file"))?;
+            .map_err(BuildError::io("create a file"))?;
         let fetched = self.engine().images().fetch(url, &mut file).await;
         fetched.map_err(|error| failed(stack_faults::full_text(&error)))?;
         let look = move || {

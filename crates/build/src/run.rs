@@ -1,4 +1,4 @@
-//! `RUN`: a container of the engine, whose changes become a layer.
+//! `RUN`: runs a container and turns its changes into a layer.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -18,12 +18,13 @@ use crate::mounts::{Held, mounts};
 use crate::step::Source;
 use crate::{StepEvent, StepNetwork, copy, destination, emulation};
 
-/// BuildKit's host name. Programs write it into their output, so a random one would make images differ.
+/// The host name that BuildKit uses. Programs embed it in their output, so a random one would make builds
+/// irreproducible.
 const HOSTNAME: &str = "buildkitsandbox";
-/// The network of containers without another one.
+/// The default network.
 pub const NETWORK: &str = "bridge";
 
-/// Runs a command, and keeps the result under a pin. `sources`: the files of each mount.
+/// Runs a command and pins the result. `sources` holds the files for each mount.
 pub async fn run(
     job: &Job,
     node: usize,
@@ -43,8 +44,8 @@ pub async fn run(
     }
     if !emulation::runs(engine.images().platform(), &step.platform) {
         return refused(&format!(
-            "this host cannot run programs for {}: install an emulator (`apt install qemu-user-static`), or compile in a \
-             stage with `FROM --platform=$BUILDPLATFORM`",
+            "this host cannot run {} binaries: install an emulator (`apt install qemu-user-static`), or \
+             cross-compile in a stage with `FROM --platform=$BUILDPLATFORM`",
             step.platform
         ));
     }
@@ -85,7 +86,7 @@ pub async fn run(
         environment_files: held.secret_variables.clone(),
         user: Some(step.user.clone()).filter(|user| !user.is_empty()),
         working_dir: Some(step.directory.clone()),
-        // With the network of another container come its name and its `/etc/hosts`.
+        // Joining another container's network also uses its host name and `/etc/hosts`.
         hostname: Some(hostname).filter(|_| !matches!(network_mode, NetworkMode::Container(_))),
         extra_hosts,
         environment_removed,
@@ -97,7 +98,7 @@ pub async fn run(
         networks,
         privileged,
         resources: job.builder.limits.resources(&job.resources),
-        // The layer is written to the disk.
+        // Only the resulting layer has to be durable.
         volatile: true,
         ..ContainerConfig::default()
     };
@@ -115,7 +116,9 @@ pub async fn run(
                     job.tell(node, StepEvent::Output { bytes, is_stderr }).await;
                 }
             }
-            Err(error) => tracing::warn!(error = stack_faults::full_text(&error), "output of a build step is lost"),
+            Err(error) => {
+                tracing::warn!(error = stack_faults::full_text(&error), "could not read the output of a build step")
+            }
         }
     }
     let status = engine.wait(&container.id).await?;
@@ -130,7 +133,7 @@ pub async fn run(
     Ok(image.digest)
 }
 
-/// Where the targets of mounts are in the layer: `/var/run/x` is `run/x` in most images.
+/// Resolves mount targets to paths in the layer. For example, `/var/run/x` is `run/x` in most images.
 async fn mount_points(job: &Job, root: &Digest, mounts: &[ContainerMount]) -> Result<Vec<PathBuf>, BuildError> {
     if mounts.is_empty() {
         return Ok(Vec::new());
@@ -142,7 +145,7 @@ async fn mount_points(job: &Job, root: &Digest, mounts: &[ContainerMount]) -> Re
     copy::read(&job.builder, root, resolve).await
 }
 
-/// The names of devices. Of a class, it is the first one. Those that are not required and not there are left out.
+/// Resolves device names. A class resolves to its first device. Missing optional devices are skipped.
 fn devices(job: &Job, step: &RunStep) -> Vec<String> {
     if step.devices.is_empty() {
         return Vec::new();
@@ -154,7 +157,7 @@ fn devices(job: &Job, step: &RunStep) -> Vec<String> {
             *name == wanted.name || class == wanted.name
         };
         let found = catalogue.names().find(is_wanted).map(str::to_owned);
-        // The start names a missing one.
+        // Keep a missing required device, so that starting the container reports it.
         found.or_else(|| wanted.required.then(|| wanted.name.clone()))
     };
     step.devices.iter().filter_map(find).collect()

@@ -1,4 +1,4 @@
-//! Sources of `COPY` and `ADD`: which files they are, their digest, and their archive. Links stay below the root of the source.
+//! Sources of `COPY` and `ADD`: matching, hashing and archiving. Symlinks are confined to the source root.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -21,13 +21,13 @@ use crate::mode::changed;
 /// The files of a source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Shape {
-    /// The digest of names, owners, modes and content, without times.
+    /// The digest of names, owners, modes and content, excluding timestamps.
     pub digest: Digest,
-    /// What its pattern matches, in the order of the names.
+    /// The pattern's matches, sorted by name.
     pub matches: Vec<Match>,
 }
 
-/// A file or directory of a source. Names need not be UTF-8.
+/// A file or directory in a source. Names need not be UTF-8.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Match {
     path: Vec<u8>,
@@ -39,13 +39,13 @@ pub struct Match {
 /// How a match is copied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Form {
-    /// As it is. It can get the name of the destination.
+    /// Copied as is, and possibly renamed to the destination name.
     File,
-    /// Only its content.
+    /// Only the directory's contents are copied.
     Directory,
     /// Unpacked.
     Archive,
-    /// With the directories above it: `--parents`.
+    /// Copied with its parent directories (`--parents`).
     Tree,
 }
 
@@ -54,7 +54,7 @@ impl Match {
         files.open_bytes(&self.path).map_err(|error| unreadable(&self.path, &error))
     }
 
-    /// `place` is the directory in the archive. `name`: a new one for a file.
+    /// `place` is the directory in the archive. `name` renames a file.
     fn pack<W: Write>(
         &self,
         packer: &mut Packer<W>,
@@ -65,7 +65,7 @@ impl Match {
         let held = self.open(files)?;
         let name = name.map_or(self.name.as_slice(), str::as_bytes);
         let path = if place.is_empty() { name.to_vec() } else { joined(place.as_bytes(), name) };
-        // This match can replace a file of an earlier one, which then is the wrong target for a link.
+        // This match may overwrite a file from an earlier one, which would then be the wrong hard link target.
         packer.forget_hard_links();
         let packed = match self.form {
             Form::Directory => packer.contents(held.as_fd(), place.as_bytes()),
@@ -75,11 +75,11 @@ impl Match {
     }
 }
 
-/// Finds the files of a source of a copy.
+/// Finds and hashes the files of a copy source.
 pub fn examine(files: Files<'_>, step: &CopyStep, source: &CopySource, digests: Digests) -> Result<Shape, String> {
     let mut matches = match source {
         CopySource::Files { path, unpack, keep_parents, .. } => find(files, path, keep_parents.as_deref(), *unpack)?,
-        // Its text is part of the definition.
+        // Its content is already part of the step definition.
         CopySource::File(file) => {
             let one = Match { path: Vec::new(), name: file.name.clone().into_bytes(), form: Form::File };
             return Ok(Shape { digest: Digest::of(b""), matches: vec![one] });
@@ -93,7 +93,7 @@ pub fn examine(files: Files<'_>, step: &CopyStep, source: &CopySource, digests: 
     shape(files, matches, edit(step, None)?, digests)
 }
 
-/// Finds the files of a mount. Its path is no pattern, and the owner and mode of a directory count.
+/// Finds and hashes the files of a mount. The path is not a pattern, and a directory's owner and mode are included.
 pub fn examine_mount(files: Files<'_>, path: &str, digests: Digests) -> Result<Shape, String> {
     let one = Match { path: path.into(), name: b"mount".to_vec(), form: Form::Tree };
     shape(files, vec![one], Box::new(|_| Choice::Write), digests)
@@ -107,14 +107,15 @@ fn shape(files: Files<'_>, matches: Vec<Match>, mut edit: Edit, digests: Digests
         edit(entry)
     }));
     for one in &matches {
-        // A file and a directory with only this file have the same archive, but other destinations.
+        // A file and a directory containing only that file produce the same archive but different destinations, so hash
+        // the form too.
         packer.marker(format!("/{:?}", one.form).into_bytes()).map_err(|error| full_text(&error))?;
         one.pack(&mut packer, files, "", None)?;
     }
     Ok(Shape { digest: packer.finish().map_err(|error| full_text(&error))?.finish(), matches })
 }
 
-/// Writes matches of a source as an archive. One that is unpacked must be alone. `name`: a new one for a single file.
+/// Archives the matches of a source. A match that is unpacked must be the only one. `name` renames a single file.
 pub fn write(
     mut to: impl Write,
     files: Files<'_>,
@@ -143,7 +144,8 @@ pub fn write(
     packer.finish().map(drop).map_err(|error| full_text(&error))
 }
 
-/// Writes a match below a new place of a layer. False if a name has a meaning in layers: then the layer is not usable.
+/// Writes a match directly into a layer at a new path. Returns false if a name is special in layers, which makes the
+/// layer unusable.
 pub fn write_fresh(
     packer: &mut Packer<&mut dyn Write>,
     files: Files<'_>,
@@ -156,7 +158,7 @@ pub fn write_fresh(
     let (mut edit, seen, prefix) =
         (edit(step, name)?, Arc::clone(&is_usable), place.len() + usize::from(!place.is_empty()));
     packer.edit(Box::new(move |entry: &mut Entry| {
-        // Patterns are about the paths of the source.
+        // Patterns apply to source paths.
         let whole = std::mem::take(&mut entry.path);
         entry.path = whole.get(prefix..).unwrap_or_default().to_vec();
         let choice = edit(entry);
@@ -178,7 +180,7 @@ fn excluded(step: &CopyStep) -> Result<Ignore, String> {
     Ignore::from_patterns(step.exclude.iter().map(String::as_str)).map_err(|error| error.to_string())
 }
 
-/// Applies `--chmod` and `--exclude`. The patterns are not about the new name of a file.
+/// Applies `--chmod` and `--exclude`. Patterns do not apply to a file's new name.
 fn edit(step: &CopyStep, name: Option<&str>) -> Result<Edit, String> {
     let ignore = excluded(step)?;
     let (excludes, mode) = (!step.exclude.is_empty() && name.is_none(), step.mode.clone());
@@ -235,7 +237,8 @@ fn unreadable(path: &[u8], error: &io::Error) -> String {
     }
 }
 
-/// The names in a directory in order, and whether each is a directory and no link to one. Anything else has none.
+/// The sorted entries of a directory, each with whether it is a real directory (not a symlink). Empty for a
+/// non-directory.
 fn entries(files: Files<'_>, path: &[u8]) -> Result<Vec<(Vec<u8>, bool)>, String> {
     let read = || {
         let (held, mut all) = (files.open_bytes(path)?, Vec::new());
@@ -249,14 +252,15 @@ fn entries(files: Files<'_>, path: &[u8]) -> Result<Vec<(Vec<u8>, bool)>, String
     read().or_else(|error| if is_missing(&error) { Ok(Vec::new()) } else { Err(unreadable(path, &error)) })
 }
 
-/// All directories below one, and itself.
+/// Collects a directory and all its subdirectories.
 fn directories(files: Files<'_>, path: &[u8], all: &mut Vec<Vec<u8>>) -> Result<(), String> {
     all.push(path.to_owned());
     let mut below = entries(files, path)?.into_iter().filter(|(_, is_directory)| *is_directory);
     below.try_for_each(|(name, _)| directories(files, &joined(path, &name), all))
 }
 
-/// The files that a path with `*`, `?` and `[]` means. With `parents`, a pattern below the path, they keep their directories.
+/// Expands a path with `*`, `?` and `[]`. With `parents`, a pattern relative to the path, matches keep their parent
+/// directories.
 fn find(files: Files<'_>, path: &str, parents: Option<&str>, unpack: bool) -> Result<Vec<Match>, String> {
     let base = path.trim_end_matches('/');
     let whole = parents.map_or_else(|| path.to_owned(), |pattern| format!("{base}/{pattern}"));
@@ -283,7 +287,8 @@ fn find(files: Files<'_>, path: &str, parents: Option<&str>, unpack: bool) -> Re
     let mut found = Vec::new();
     for path in paths {
         let held = match files.open_bytes(&path) {
-            // A pattern goes on below files and links, too. But a link that it matches must lead somewhere.
+            // Skip paths that a wildcard expands through files or symlinks. A matched symlink must not be dangling,
+            // though.
             Err(error) if is_missing(&error) && has_wildcard && !is_link(&path) => continue,
             held => held.map_err(|error| unreadable(&path, &error))?,
         };
@@ -307,9 +312,9 @@ fn is_missing(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory)
 }
 
-/// Whether a name fits a pattern, as Go's `filepath.Match` decides.
+/// Whether a name matches a pattern, following Go's `filepath.Match`.
 fn fits(mut pattern: &[u8], mut name: &[u8]) -> bool {
-    // Where the last `*` can take one more byte.
+    // Backtracking point: where the last `*` can consume one more byte.
     let mut again = None;
     loop {
         if let [b'*', rest @ ..] = pattern {
@@ -326,12 +331,12 @@ fn fits(mut pattern: &[u8], mut name: &[u8]) -> bool {
     }
 }
 
-/// What is left of both after one element of the pattern.
+/// Matches one pattern element and returns the rest of the pattern and name.
 fn one<'p, 'n>(pattern: &'p [u8], name: &'n [u8]) -> Option<(&'p [u8], &'n [u8])> {
     let (first, others) = name.split_first()?;
     match pattern {
         [b'?', rest @ ..] => {
-            // The character can have several bytes.
+            // The character may span several bytes.
             let end = others.iter().position(|byte| byte & 0xC0 != 0x80).unwrap_or(others.len());
             Some((rest, others.get(end..)?))
         }
@@ -368,7 +373,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_fit_names() {
+    fn patterns_match_names() {
         for (pattern, name, expected) in [
             ("*", "a", true),
             ("*.txt", "a.txt", true),

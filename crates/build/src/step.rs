@@ -1,7 +1,7 @@
-//! The result of a step: from a cache, or made.
+//! Computes the result of a step, from a cache or by running it.
 //!
-//! A key has the ids of the step's inputs, and not their files: a command can change a cache mount or nothing at all, and the steps
-//! after it must still run. So each run of a command has a new id.
+//! A key contains the ids of the step's inputs instead of their files, because a command may change only a cache mount,
+//! or nothing, and later steps must still run. Each run of a command therefore gets a new id.
 
 use std::sync::{Arc, PoisonError};
 
@@ -16,10 +16,10 @@ use crate::execute::{Job, Made, Place};
 use crate::sources::{self, Shape};
 use crate::{StepEvent, copy, run};
 
-/// Part of each key. Raise it when the same input gives another result, so that no older result is found.
+/// Included in every key. Increment it when the same input produces a different result, to invalidate older results.
 const KEY_VERSION: u32 = 2;
 
-/// The key of a result: the digest of all that decides about it.
+/// A cache key: the digest of everything that determines a result.
 pub fn key(parts: &[&str]) -> Digest {
     let mut text = format!("v{KEY_VERSION} ");
     for part in parts {
@@ -28,12 +28,12 @@ pub fn key(parts: &[&str]) -> Digest {
     Digest::of(text.as_bytes())
 }
 
-/// The result of a step, from the cache of this host, from one of another host, or made.
+/// Gets a step's result from the local cache, from a remote cache, or by running it.
 pub async fn result(job: &Arc<Job>, index: usize, inputs: &[Arc<Made>]) -> Result<Made, BuildError> {
     let mut work = Work::new(job, index, inputs).await?;
     let own = work.key();
     let _turn = job.builder.cache.turn(&own).await;
-    // The base image is on this host anyway.
+    // The base image is already stored locally.
     let may_import = !work.node.ignore_cache && !matches!(work.node.step, Step::Image(_));
     let made = if let Some(found) = work.find(&own).await? {
         job.tell(index, StepEvent::Cached).await;
@@ -51,14 +51,14 @@ pub async fn result(job: &Arc<Job>, index: usize, inputs: &[Arc<Made>]) -> Resul
     Ok(made)
 }
 
-/// Makes a result that no host has any more, under a pin.
+/// Rebuilds and pins a result that is no longer in any cache.
 pub async fn again(job: &Arc<Job>, index: usize, pin: &str, inputs: &[Arc<Made>]) -> Result<Digest, BuildError> {
     let mut work = Work::new(job, index, inputs).await?;
     work.read_images().await?;
     work.make(pin).await
 }
 
-/// What a step reads beside its root file system: a source of a copy, or of a mount.
+/// An input other than the root file system: the source of a copy or a mount.
 pub struct Source {
     pub place: Place,
     pub shape: Shape,
@@ -70,12 +70,12 @@ struct Work<'a> {
     index: usize,
     node: &'a Node,
     inputs: &'a [Arc<Made>],
-    /// For each source or mount: its input, and its files once they are read.
+    /// The input of each source or mount, and its files once they are read.
     sources: Vec<(Option<Input>, Option<Source>)>,
 }
 
 impl<'a> Work<'a> {
-    /// Reads the sources in contexts. Those in images may be on another host yet.
+    /// Reads the sources that come from contexts. Sources in images may still be in a remote cache.
     async fn new(job: &'a Arc<Job>, index: usize, inputs: &'a [Arc<Made>]) -> Result<Self, BuildError> {
         let node = job.graph.nodes.get(index).ok_or(BuildError::Interrupted)?;
         let mut work = Self { job, index, node, inputs, sources: Vec::new() };
@@ -96,7 +96,7 @@ impl<'a> Work<'a> {
         Ok(())
     }
 
-    /// None for a mount without files, and for the layer of a link.
+    /// `None` for a mount without files, and for a `--link` layer.
     async fn read(&self, number: usize, from: Option<Input>) -> Result<Option<Source>, BuildError> {
         let place = match self.input(from) {
             Some(made) => made.ready(self.job).await?,
@@ -128,7 +128,7 @@ impl<'a> Work<'a> {
         self.input(input)?.id.as_ref()
     }
 
-    /// The key, with the content of the sources that are read, and the ids of the others.
+    /// The key, computed from the content of the sources read so far and the ids of the others.
     fn key(&self) -> Digest {
         let mut parts = vec![self.node.definition.as_str(), self.id(self.node.step.root()).map_or("", Digest::as_str)];
         for (from, source) in &self.sources {
@@ -145,7 +145,8 @@ impl<'a> Work<'a> {
         Ok(self.job.builder.cache.find(key).await?.filter(|found| self.job.may_reuse(&found.image)))
     }
 
-    /// The result for the key `own`. If changed stages or images have the same files for the step as before, it is the earlier one.
+    /// The result for the key `own`. Reuses an earlier result if the changed stages or images still give this step the
+    /// same files.
     async fn by_content(&self, own: &Digest) -> Result<Stored, BuildError> {
         let (job, content) = (self.job, self.key());
         if content == *own {
@@ -159,7 +160,7 @@ impl<'a> Work<'a> {
             let (hold, id) = (job.builder.cache.name(&content, &known.id), known.id.clone());
             found = job.bring(self.index, (&content, &id), &hold.pin).await.map(|image| Stored { hold, image, id });
         }
-        // The entry that a build without changes uses has the size of a new layer.
+        // Attribute a new layer's size to the entry that an unchanged build will hit.
         let (stored, alias) = match found {
             Some(found) => {
                 job.tell(self.index, StepEvent::Cached).await;
@@ -173,14 +174,14 @@ impl<'a> Work<'a> {
     }
 
     async fn make_new(&self, key: &Digest, content: &Digest) -> Result<Stored, BuildError> {
-        // The content decides about the result of all other steps, so all hosts have the same id for them.
+        // All other steps are determined by their content, so they get the same id on every host.
         let is_unique = self.node.ignore_cache || matches!(self.node.step, Step::Run(_));
         let id = if is_unique { Digest::of(&rand::random::<[u8; 32]>()) } else { content.clone() };
         let hold = self.job.builder.cache.name(key, &id);
         Ok(Stored { image: self.make(&hold.pin).await?, hold, id })
     }
 
-    /// The image of an input. Without one, it is an image without files.
+    /// The image of an input, or an empty image if there is none.
     async fn image(&self, input: Option<Input>) -> Result<Digest, BuildError> {
         match self.input(input) {
             Some(made) => made.ready(self.job).await?.image().cloned().ok_or(BuildError::Interrupted),
@@ -188,7 +189,7 @@ impl<'a> Work<'a> {
         }
     }
 
-    /// Makes the image of the step.
+    /// Creates the step's image.
     async fn make(&self, pin: &str) -> Result<Digest, BuildError> {
         let keep = (pin.to_owned(), self.node.description.clone());
         let (job, line) = (self.job, self.node.span.line);
@@ -231,7 +232,7 @@ fn source_inputs(step: &Step) -> Vec<Option<Input>> {
     }
 }
 
-/// An image without files.
+/// An empty image.
 async fn empty(job: &Job) -> Result<Digest, BuildError> {
     let make = |images: &ImageStore, pin: &str| compose(images, &[], pin, "FROM scratch");
     let Stored { hold, image, .. } = job.builder.cache.find_or_make(&key(&["empty"]), make).await?;
@@ -239,7 +240,7 @@ async fn empty(job: &Job) -> Result<Digest, BuildError> {
     Ok(image)
 }
 
-/// An image with the layers of others. Blocking.
+/// Composes an image from the layers of others. Blocking.
 fn compose(images: &ImageStore, parts: &[Digest], pin: &str, description: &str) -> Result<Image, CommitError> {
     images.make_step(&NewStep { pin, description, parts, configuration: &bare_configuration }, None)
 }
@@ -249,7 +250,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_key_is_one_of_the_first_version() {
+    fn keys_differ_from_version_1() {
         assert_ne!(key(&["empty"]), Digest::of(b"5:empty"));
     }
 }

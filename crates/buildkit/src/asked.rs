@@ -1,4 +1,4 @@
-//! Pure. Questions about a Dockerfile without a build: `docker build --call`.
+//! Pure. Subrequests that inspect a Dockerfile without building it: `docker build --call`.
 
 use std::collections::HashMap;
 
@@ -10,18 +10,18 @@ use stack_dockerfile::{BaseImage, Dockerfile, ImageRequest, Needed, Options, Spa
 
 use crate::lint;
 
-/// The questions, with a description for people.
+/// The supported subrequests and their descriptions.
 const QUESTIONS: [(&str, &str); 4] = [
-    ("frontend.subrequests.describe", "List the questions that this frontend answers"),
+    ("frontend.subrequests.describe", "List the subrequests that this frontend supports"),
     (lint::LINT, "Check the Dockerfile"),
     ("frontend.outline", "List the parameters of a target"),
     ("frontend.targets", "List the targets"),
 ];
 
-/// Answers a question. None if there is no such question.
+/// Handles a subrequest. `None` if it is unknown.
 ///
 /// # Errors
-/// If the Dockerfile is not valid.
+/// Fails if the Dockerfile is invalid.
 pub fn answer(
     question: &str,
     texts: &Texts,
@@ -51,7 +51,7 @@ fn parsed(texts: &Texts) -> Result<Dockerfile, BuildError> {
     Dockerfile::parse(&texts.dockerfile).map_err(|error| BuildError::Dockerfile(wrong(error)))
 }
 
-/// An object without its empty members, as Go leaves them out.
+/// A JSON object without its empty fields, like Go's `omitempty`.
 fn object<const N: usize>(members: [(&str, Value); N]) -> Value {
     let is_there = |value: &Value| !matches!(value, Value::Null | Value::Bool(false)) && *value != "";
     let members = members.into_iter().filter(|(_, value)| is_there(value));

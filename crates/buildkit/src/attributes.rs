@@ -9,23 +9,23 @@ use tonic::Status;
 
 use crate::attest::Attestations;
 
-/// The files of a named context.
+/// The source of a named context.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Place {
     /// A directory that the client serves under this name.
     Directory(String),
 }
 
-/// Where the files of a build are.
+/// The locations of a build's files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Places {
     /// The name of the Dockerfile.
     pub file: String,
-    /// The client's name of the main context.
+    /// The client's name for the main context.
     pub context: String,
-    /// The client's name of the directory with the Dockerfile.
+    /// The client's name for the directory that contains the Dockerfile.
     pub dockerfile: String,
-    /// Whether the Dockerfile is there although the context is an archive.
+    /// Whether the Dockerfile comes from that directory even though the context is an archive.
     pub has_own_dockerfile: bool,
     /// The URL of the context, if it is an archive.
     pub archive: Option<String>,
@@ -36,19 +36,17 @@ pub struct Places {
 /// The attributes of a build.
 #[derive(Debug)]
 pub struct Attributes {
-    /// Options of the Dockerfile.
     pub options: Options,
-    /// Base images are pulled always.
+    /// Always pull base images.
     pub pull: bool,
-    /// Limits of commands.
+    /// Resource limits for commands.
     pub resources: Resources,
-    /// The files.
     pub places: Places,
-    /// Whether the image gets the cache of its steps.
+    /// Whether to embed an inline cache in the image.
     pub inline_cache: bool,
-    /// Statements about the image.
+    /// Requested attestations.
     pub attestations: Attestations,
-    /// All attributes as they came.
+    /// All attributes, unparsed.
     pub all: BTreeMap<String, String>,
 }
 
@@ -62,7 +60,7 @@ fn list(text: &str) -> impl Iterator<Item = &str> {
 }
 
 impl Places {
-    /// Those of a client with the usual names.
+    /// The default names that clients use.
     #[must_use]
     pub fn usual(file: String) -> Self {
         Self {
@@ -77,10 +75,10 @@ impl Places {
 }
 
 impl Attributes {
-    /// Reads the attributes.
+    /// Parses the attributes.
     ///
     /// # Errors
-    /// If one is wrong or not supported.
+    /// Fails if an attribute is invalid or unsupported.
     pub fn read(attributes: BTreeMap<String, String>, host: Platform) -> Result<Self, Status> {
         let variant = host.architecture_variant().map(str::to_owned);
         let mut options = Options::new(Platform { variant, ..host });
@@ -102,7 +100,7 @@ impl Attributes {
                 continue;
             }
             if let Some(context) = name.strip_prefix("context:") {
-                // Docker writes `NAME::PLATFORM` for a context of one platform.
+                // Docker uses `NAME::PLATFORM` for a platform-specific context.
                 let context = context.split("::").next().unwrap_or(context).to_owned();
                 options.contexts.insert(context.clone(), named(&context, &value, &mut places)?);
                 continue;
@@ -116,7 +114,7 @@ impl Attributes {
                 }
                 "context" => places.archive = Some(value),
                 "contextsubdir" if !value.is_empty() => {
-                    return Err(Status::unimplemented("a directory within a remote context is not supported"));
+                    return Err(Status::unimplemented("a subdirectory of a remote context is not supported"));
                 }
                 "target" => options.target = Some(value).filter(|target| !target.is_empty()),
                 "platform" => {
@@ -161,7 +159,7 @@ impl Attributes {
                 "cgroup-parent" if !value.is_empty() => {
                     return Err(Status::unimplemented("`--cgroup-parent` is not supported for builds"));
                 }
-                // The others are about external frontends, or say where the sources are from.
+                // The remaining attributes concern external frontends or describe where the sources came from.
                 _ => {}
             }
         }
@@ -229,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_attributes_are_named() {
+    fn invalid_attributes_are_reported() {
         for (name, value, part) in [
             ("platform", "a/b/c/d", "linux/amd64"),
             ("shm-size", "many", "number of bytes"),

@@ -1,4 +1,5 @@
-//! `LLBBridge`: a client that controls its build calls `Solve`, and at the end `Return`. `docker buildx` builds so.
+//! The `LLBBridge` service. A client that drives its own build, such as `docker buildx`, calls `Solve` and finally
+//! `Return`.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
@@ -27,14 +28,14 @@ use crate::outcome::Outcome;
 use crate::progress::{DEFINITION, Progress, internal_vertex, unused};
 use crate::{Shared, asked, failure, linked};
 
-/// The header that names the build of a call.
+/// The header that carries the build id.
 const BUILD: &str = "buildkit-controlapi-buildid";
-/// The attribute for something else than a build.
+/// The attribute that selects a subrequest instead of a build.
 const REQUEST: &str = "requestid";
-/// How many events may wait.
+/// Capacity of the event queue.
 const EVENTS: usize = 64;
 
-/// What clients may do, by BuildKit's names.
+/// Advertised capabilities, using BuildKit's names.
 const ABILITIES: &[&str] = &[
     "solve.base",
     "solve.inlinereturn",
@@ -50,7 +51,8 @@ const ABILITIES: &[&str] = &[
     "gateway.solve.evaluate",
     "gateway.warnings",
 ];
-/// What outputs may do. Without `cache.gha` and `cache.s3`, buildx would drop these caches before the host can warn about them.
+/// Advertised output capabilities. Without `cache.gha` and `cache.s3`, buildx would drop those caches before the host
+/// could warn about them.
 const OUTPUTS: &[&str] = &[
     "exporter.image.attestations",
     "exporter.multiple",
@@ -60,7 +62,6 @@ const OUTPUTS: &[&str] = &[
     "cache.s3",
 ];
 
-/// The service.
 pub struct Service(pub Arc<Shared>);
 
 type Answer<T> = Result<Response<T>, Status>;
@@ -71,7 +72,7 @@ pub struct Ask {
     pub frontend: String,
     /// Its attributes.
     pub attributes: HashMap<String, String>,
-    /// Results of other builds, by the names of contexts.
+    /// Results of other builds, by context name.
     pub inputs: HashMap<String, Definition>,
 }
 
@@ -79,7 +80,7 @@ impl Ask {
     fn read(self) -> Result<Attributes, Status> {
         let Self { frontend, attributes, inputs } = self;
         if frontend != "dockerfile.v0" && frontend != "gateway.v0" {
-            return Err(Status::unimplemented(format!("there is no frontend `{frontend}`: use `dockerfile.v0`")));
+            return Err(Status::unimplemented(format!("unknown frontend `{frontend}`: use `dockerfile.v0`")));
         }
         let mut attributes: BTreeMap<String, String> = attributes.into_iter().collect();
         for (name, definition) in inputs {
@@ -92,14 +93,14 @@ impl Ask {
     }
 }
 
-/// The client with these files.
+/// Creates the build client for these source locations.
 pub async fn client(shared: &Shared, job: &Arc<Job>, places: Places) -> Result<Arc<Remote>, Status> {
     let session = shared.sessions.get(&job.session).await;
     let session = session.ok_or_else(|| Status::failed_precondition("the client has no session for its files"))?;
     Ok(Arc::new(Remote::new(shared.builder.clone(), session, Arc::clone(job), places)))
 }
 
-/// Answers a question about a Dockerfile without a build.
+/// Handles a subrequest, which inspects a Dockerfile without building it.
 async fn answer(
     shared: &Shared,
     job: &Arc<Job>,
@@ -122,12 +123,12 @@ async fn answer(
     found.map_err(|error| failure::status(&error))?.ok_or_else(unknown)
 }
 
-/// Builds an image for a client, and tells it the progress.
+/// Builds an image for a client and reports its progress.
 pub async fn build(shared: &Shared, job: &Arc<Job>, ask: Ask) -> Result<Outcome, Status> {
     run(shared, job, ask.read()?).await
 }
 
-/// The same, with attributes that were read.
+/// Like `build`, with parsed attributes.
 pub async fn run(shared: &Shared, job: &Arc<Job>, attributes: Attributes) -> Result<Outcome, Status> {
     let started = jiff::Timestamp::now();
     let remote = client(shared, job, attributes.places).await?;
@@ -173,7 +174,7 @@ pub async fn run(shared: &Shared, job: &Arc<Job>, attributes: Attributes) -> Res
     Ok(Outcome { built, predicates })
 }
 
-/// Runs a build, and tells its progress to the client of a job. Answers the lines where it failed, too.
+/// Runs a build and reports progress to the job's client. On failure, also returns the Dockerfile lines involved.
 pub async fn drive(
     shared: &Shared,
     job: Option<&Arc<Job>>,
@@ -199,12 +200,12 @@ fn abilities(names: &[&str]) -> Vec<ApiCap> {
 impl Service {
     async fn job<T>(&self, request: &Request<T>) -> Result<Arc<Job>, Status> {
         let name = request.metadata().get(BUILD).and_then(|value| value.to_str().ok());
-        self.0.jobs.get(name.ok_or_else(|| Status::invalid_argument("the call names no build"))?).await
+        self.0.jobs.get(name.ok_or_else(|| Status::invalid_argument("the request has no build id"))?).await
     }
 }
 
 fn no_containers() -> Status {
-    Status::unimplemented("containers of a frontend are not supported")
+    Status::unimplemented("frontend containers are not supported")
 }
 
 fn no_files() -> Status {
@@ -264,7 +265,7 @@ impl LlbBridge for Service {
         Ok(Response::new(InputsResponse { definitions: HashMap::new() }))
     }
 
-    /// Each solve is complete when it is answered.
+    /// A no-op, because every solve is fully evaluated before it returns.
     async fn evaluate(&self, _: Request<EvaluateRequest>) -> Answer<EvaluateResponse> {
         Ok(Response::new(EvaluateResponse {}))
     }

@@ -1,4 +1,4 @@
-//! Caches of other hosts: `--cache-from` and `--cache-to`.
+//! Remote caches: `--cache-from` and `--cache-to`.
 
 use std::collections::HashMap;
 
@@ -13,14 +13,14 @@ use crate::export::told;
 use crate::job::Job;
 use crate::progress::internal_vertex;
 
-/// Reads the options of a build.
+/// Parses the cache options of a build.
 pub fn read(given: Given) -> Result<CacheOptions, Status> {
     let option = |entry: CacheOptionsEntry| CacheOption { kind: entry.r#type, attributes: entry.attrs };
     let read = CacheOptions::read(given.imports.into_iter().map(option), given.exports.into_iter().map(option));
     read.map_err(Status::invalid_argument)
 }
 
-/// Writes all caches of a build, and gives the answer for the client.
+/// Exports all caches of a build and returns the response for the client.
 pub async fn write(
     shared: &Shared,
     job: &Job,

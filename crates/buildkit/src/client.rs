@@ -1,4 +1,4 @@
-//! The client of a build, over its session: files, secrets, SSH agents and credentials.
+//! Access to a build's client over its session: files, secrets, SSH agents and credentials.
 
 use std::fs::File;
 use std::io::Write;
@@ -31,18 +31,17 @@ use crate::progress::{DEFINITION, internal_vertex, stamp};
 use crate::receive::{self, Selection};
 use crate::session::Session;
 
-/// The interval between messages about the size of a transfer.
+/// Interval between transfer progress updates.
 const INTERVAL: Duration = Duration::from_millis(200);
-/// The name of Docker Hub in the credentials of clients.
+/// The key for Docker Hub in client credential stores.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
-/// A client.
 pub struct Remote {
     builder: Builder,
     session: Arc<Session>,
     job: Arc<Job>,
     places: Places,
-    /// The Dockerfile, once it was read.
+    /// The Dockerfile, cached after the first read.
     texts: Mutex<Option<Texts>>,
     /// The main context, if it was sent as an archive.
     archive: tokio::sync::OnceCell<Arc<Context>>,
@@ -62,7 +61,7 @@ impl Remote {
         self.texts.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Tells the client about a part of the build that is no step, and its size so far.
+    /// Reports an internal (non-step) part of the build to the client, with its transfer progress.
     async fn internal<T>(
         &self,
         (id, name): (&str, &str),
@@ -101,7 +100,7 @@ impl Remote {
         outcome
     }
 
-    /// Writes lines below a part of the build that is no step.
+    /// Logs lines under an internal part of the build.
     async fn log(&self, id: &str, text: String) {
         if !text.is_empty() {
             let timestamp = Some(stamp(jiff::Timestamp::now()));
@@ -110,7 +109,7 @@ impl Remote {
         }
     }
 
-    /// Files of a directory of the client. With a name they are kept for the next build.
+    /// Receives a directory from the client. If it has a name, the files are cached for the next build.
     async fn directory(
         &self,
         directory: &str,
@@ -126,7 +125,7 @@ impl Remote {
         Ok(Arc::new(context))
     }
 
-    /// The main context from an archive: one that the client uploads, or one from a URL.
+    /// Gets the main context from an archive, either uploaded by the client or fetched from a URL.
     async fn archive(&self, url: &str) -> Result<Arc<Context>, BuildError> {
         let fetch = async || {
             let size = AtomicU64::new(0);
@@ -147,7 +146,7 @@ impl Remote {
                 request.metadata_mut().insert("urlhost", header("buildkit-session".to_owned())?);
                 let mut client = UploadClient::new(self.session.channel.clone());
                 let answer = client.pull(request).await;
-                let pieces = answer.map_err(|status| failed("the context cannot be read", &status))?.into_inner();
+                let pieces = answer.map_err(|status| failed("cannot read the context", &status))?.into_inner();
                 let bytes = pieces.map_ok(|message| {
                     size.fetch_add(message.data.len() as u64, Ordering::Relaxed);
                     bytes::Bytes::from(message.data)
@@ -160,7 +159,7 @@ impl Remote {
         self.archive.get_or_try_init(fetch).await.cloned()
     }
 
-    /// The `.dockerignore` file of a directory of the client.
+    /// Reads the `.dockerignore` file from a directory on the client.
     async fn ignore_file(&self, directory: &str) -> Result<Option<Vec<u8>>, BuildError> {
         let size = Arc::new(AtomicU64::new(0));
         let selection = Selection { follow: vec![".dockerignore".to_owned()], exclude: Vec::new() };
@@ -260,7 +259,7 @@ impl Client for Remote {
             match SecretsClient::new(self.session.channel.clone()).get_secret(request).await {
                 Ok(answer) => Ok(Some(answer.into_inner().data)),
                 Err(status) if status.code() == Code::NotFound => Ok(None),
-                Err(status) => Err(failed(&format!("the secret `{id}` cannot be read"), &status)),
+                Err(status) => Err(failed(&format!("cannot read the secret `{id}`"), &status)),
             }
         })
     }
@@ -290,15 +289,17 @@ impl Client for Remote {
                 }
             });
             let mut request = Request::new(tokio_stream::wrappers::ReceiverStream::new(receiver));
-            let name = id.parse().map_err(|_| BuildError::Client { problem: format!("no SSH agent can be `{id}`") })?;
+            let name = id
+                .parse()
+                .map_err(|_| BuildError::Client { problem: format!("`{id}` is not a valid SSH agent id") })?;
             request.metadata_mut().insert("buildkit.ssh.id", name);
             let mut client = SshClient::new(self.session.channel.clone());
             tokio::spawn(async move {
-                // The client answers after the first request of the step.
+                // The client responds only after the step's first request.
                 let mut answers = match client.forward_agent(request).await {
                     Ok(answers) => answers.into_inner(),
                     Err(status) => {
-                        tracing::warn!(error = status.message(), "the SSH agent of a build cannot be reached");
+                        tracing::warn!(error = status.message(), "cannot reach the SSH agent of a build");
                         return;
                     }
                 };
@@ -307,7 +308,7 @@ impl Client for Remote {
                         return;
                     }
                 }
-                // The step may be gone.
+                // The step may have exited.
                 let _ = to_step.shutdown().await;
             });
             Ok(Box::pin(theirs) as Agent)
@@ -337,7 +338,7 @@ impl Client for Remote {
     }
 }
 
-/// The credentials of a client for a registry.
+/// The client's credentials for a registry.
 pub async fn credentials(session: &Session, registry: &str) -> Option<Credentials> {
     if !session.has("/moby.filesync.v1.Auth/Credentials") {
         return None;
@@ -348,7 +349,7 @@ pub async fn credentials(session: &Session, registry: &str) -> Option<Credential
     if found.secret.is_empty() {
         return None;
     }
-    // Without a name the secret is an identity token.
+    // Without a username, the secret is an identity token.
     let username = Some(found.username).filter(|name| !name.is_empty());
     let username = username.unwrap_or_else(|| Credentials::IDENTITY_TOKEN.to_owned());
     Some(Credentials { username, password: found.secret })

@@ -1,4 +1,4 @@
-//! Directories of a client with caches: containerd's service `Content`, over its session.
+//! Cache directories on the client, accessed through containerd's `Content` service over the session.
 
 use std::fs::File;
 use std::io::{Read as _, Write};
@@ -17,13 +17,13 @@ use tonic_prost::ProstCodec;
 
 use crate::session::Session;
 
-/// The header with the name of a directory.
+/// The header that selects the directory.
 const STORE: &str = "buildkit-attachable-store-id";
 const READ: &str = "/containerd.services.content.v1.Content/Read";
 const WRITE: &str = "/containerd.services.content.v1.Content/Write";
-/// The bytes of a message.
+/// Payload size per message.
 const PIECE: usize = 1 << 20;
-/// How many messages may wait for the client.
+/// Capacity of the send queue.
 const WAITING: usize = 4;
 
 #[derive(Clone, PartialEq, prost::Message)]
@@ -87,13 +87,14 @@ struct WriteAnswer {
 
 fn wrong(store: &str, status: &Status) -> BuildError {
     let store = store.strip_prefix("local:").unwrap_or(store);
-    BuildError::Client { problem: format!("the directory {store} of the client: {}", status.message()) }
+    BuildError::Client { problem: format!("the client's directory {store}: {}", status.message()) }
 }
 
 fn request<T>(store: &str, message: T) -> Result<Request<T>, Status> {
     let mut request = Request::new(message);
     let name = MetadataValue::try_from(store);
-    let name = name.map_err(|_| Status::invalid_argument("its name has characters that no header can have"))?;
+    let name =
+        name.map_err(|_| Status::invalid_argument("its name contains characters that are not valid in a header"))?;
     request.metadata_mut().insert(STORE, name);
     Ok(request)
 }
@@ -119,21 +120,21 @@ pub async fn read(
     let mut pieces = answer.map_err(wrong)?.into_inner();
     while let Some(piece) = pieces.next().await {
         to.write_all(&piece.map_err(wrong)?.data)
-            .map_err(|source| BuildError::Io { action: "store a blob of the client", source })?;
+            .map_err(|source| BuildError::Io { action: "store a blob from the client", source })?;
     }
     Ok(())
 }
 
-/// Writes a blob, unless the directory has it.
+/// Writes a blob unless the directory already has it.
 pub async fn write(session: &Session, store: &str, digest: &Digest, mut from: File) -> Result<(), BuildError> {
     let wrong = |status: Status| wrong(store, &status);
-    let read = |source| BuildError::Io { action: "read a blob of the cache", source };
+    let read = |source| BuildError::Io { action: "read a cache blob", source };
     let total = i64::try_from(from.metadata().map_err(read)?.len()).unwrap_or(i64::MAX);
     let (sender, receiver) = mpsc::channel(WAITING);
     let (reference, expected) = (format!("stack-{}", digest.hex()), digest.to_string());
     let first = WriteRequest { action: Action::Stat as i32, reference, total, expected, ..WriteRequest::default() };
     let send = tokio::task::spawn_blocking(move || {
-        // A client that ends the call has the blob, or answers with a reason.
+        // If the client ends the call, it either already has the blob or returns an error.
         if sender.blocking_send(first.clone()).is_err() {
             return Ok(());
         }
@@ -159,7 +160,7 @@ pub async fn write(session: &Session, store: &str, digest: &Digest, mut from: Fi
                 return Ok(());
             }
         }
-        Err(Status::aborted("it did not keep the blob"))
+        Err(Status::aborted("it did not store the blob"))
     };
     let received = match receive.await {
         Err(status) if status.code() == Code::AlreadyExists => Ok(()),

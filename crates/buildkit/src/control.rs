@@ -1,4 +1,4 @@
-//! `Control`: the service that starts builds, tells their progress, and answers for the host.
+//! The `Control` service, which starts builds, streams their progress and describes the host.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,20 +24,19 @@ use crate::job::{Job, Wishes};
 use crate::session::Announcement;
 use crate::{Shared, caches, export, failure};
 
-/// The bytes of a message of a session within this connection.
+/// Message size for a session tunneled through this connection.
 const BUFFER: usize = 64 << 10;
-/// buildx replaces `host-gateway` in `--add-host` by this label of the worker.
+/// buildx replaces `host-gateway` in `--add-host` with the value of this worker label.
 const HOST_GATEWAY: &str = "org.mobyproject.buildkit.worker.moby.host-gateway-ip";
 const NO_HISTORY: &str =
-    "the host keeps no history of builds: record a build with `--progress=plain` and `--metadata-file`";
+    "the host keeps no build history: record a build with `--progress=plain` and `--metadata-file`";
 
-/// The service.
 pub struct Service(pub Arc<Shared>);
 
 type Answer<T> = Result<Response<T>, Status>;
 
 impl Shared {
-    /// This host as BuildKit describes workers.
+    /// Describes this host as a BuildKit worker.
     pub fn worker(&self) -> WorkerRecord {
         let host = stack_oci::Platform::of_this_host();
         let platform = |platform: stack_oci::Platform| Platform {
@@ -46,7 +45,7 @@ impl Shared {
             architecture: platform.architecture,
             ..Platform::default()
         };
-        // With this label clients use all kinds of outputs.
+        // This label makes clients enable all output types.
         let labels = [("org.mobyproject.buildkit.worker.snapshotter", "overlayfs")];
         WorkerRecord {
             id: "stack".to_owned(),
@@ -72,7 +71,7 @@ impl Shared {
                 "security.insecure" if self.builder.permits_privileged() => {}
                 "security.insecure" => {
                     let text =
-                        "`--allow security.insecure` needs `privileged_builds = true` in stackd.toml of this host";
+                        "`--allow security.insecure` needs `privileged_builds = true` in this host's stackd.toml";
                     return Err(Status::permission_denied(text));
                 }
                 _ => return Err(Status::unimplemented(format!("`--allow {name}` is not supported"))),
@@ -86,7 +85,8 @@ impl Shared {
         let caches = caches::read(request.cache.clone().unwrap_or_default())?;
         let running = self.jobs.open(&request.r#ref, &request.session, Wishes { caches, privileged })?;
         let references = if request.frontend.is_empty() && request.definition.is_some() {
-            // An empty definition has no steps. Only a client without one runs the build itself and calls `Return`.
+            // An empty definition has no steps. Only a client that sends no definition drives the build itself and
+            // calls `Return`.
             if !exporters.is_empty() {
                 return Err(failure::no_definitions());
             }
@@ -98,7 +98,7 @@ impl Shared {
             let built = bridge::build(self, &running.job, Ask { frontend, attributes, inputs }).await?;
             vec![running.job.keep(built)]
         };
-        // A client that only asks for the abilities of the host returns nothing.
+        // A client that only queries the host's capabilities returns no result.
         let Some(built) = references.first().and_then(|reference| running.job.result(reference)) else {
             return Ok(HashMap::new());
         };
@@ -134,7 +134,7 @@ fn usage(step: &Cached) -> UsageRecord {
     }
 }
 
-/// Lets the build go on when its client stops reading.
+/// Guard that unblocks the build when its client stops reading.
 struct Listening(Arc<Job>);
 
 impl Drop for Listening {
@@ -191,7 +191,7 @@ impl Control for Service {
         Ok(Response::new(messages.boxed()))
     }
 
-    /// A session within this connection. Its headers are those of `POST /session`.
+    /// A session tunneled through this connection. Its headers are the same as for `POST /session`.
     async fn session(&self, request: Request<Streaming<BytesMessage>>) -> Answer<Self::SessionStream> {
         let header = |name: &str| {
             let values = request.metadata().get_all(name).iter();

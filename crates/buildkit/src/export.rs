@@ -1,4 +1,4 @@
-//! Results of a build: an image of the host, an archive, or files of the client.
+//! Exports build results as a local image, an archive, or files on the client.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::{Shared, content, failure, send};
 /// The client's name for the directory of an output with `tar=false`.
 const LAYOUT_STORE: &str = "export";
 
-/// Makes all results that a client asked for, and the answer to it.
+/// Produces all requested outputs and the response for the client.
 pub async fn export(
     shared: &Shared,
     job: &Arc<Job>,
@@ -40,7 +40,7 @@ pub async fn export(
             "oci" => "exporting to oci image format",
             "local" => "exporting to client directory",
             "tar" => "exporting to client tarball",
-            other => return Err(Status::unimplemented(format!("there is no output of the type `{other}`"))),
+            other => return Err(Status::unimplemented(format!("unknown output type `{other}`"))),
         };
         let vertex = internal_vertex(&format!("export {output}"));
         let made = told(job, title, &vertex, one(shared, job, outcome, (output, exporter), &vertex)).await;
@@ -49,13 +49,13 @@ pub async fn export(
     Ok(answer)
 }
 
-/// Makes an image of the host.
+/// Exports the result as a local image.
 pub async fn image(shared: &Shared, job: &Job, built: &Built, names: &[Reference]) -> Result<Image, BuildError> {
     let vertex = internal_vertex("export");
     told(job, "exporting to image", &vertex, publish(shared, job, built, names, &vertex)).await
 }
 
-/// Tells about an output from its start to its end.
+/// Runs an export and reports its start and end.
 pub async fn told<T, E: std::error::Error>(
     job: &Job,
     title: &str,
@@ -87,7 +87,7 @@ async fn publish(
     Ok(image)
 }
 
-/// What clients learn about an image or an index.
+/// The response metadata for an image or index.
 fn described(digest: &Digest, size: u64, media_type: &str) -> HashMap<String, String> {
     let descriptor = json!({ "mediaType": media_type, "digest": digest, "size": size });
     HashMap::from([
@@ -101,7 +101,7 @@ fn described_image(shared: &Shared, image: &Image) -> HashMap<String, String> {
     described(&image.digest, size, OCI_MANIFEST)
 }
 
-/// Tells about a part of an output that is done.
+/// Reports a completed part of an export.
 async fn done(job: &Job, vertex: &str, text: String) {
     let now = Some(stamp(jiff::Timestamp::now()));
     let status = VertexStatus {
@@ -159,7 +159,7 @@ async fn one(
         return Ok(answer);
     }
     let session = shared.sessions.get(&job.session).await;
-    let session = session.ok_or_else(|| BuildError::Client { problem: "the client has gone".to_owned() })?;
+    let session = session.ok_or_else(|| BuildError::Client { problem: "the client disconnected".to_owned() })?;
     let save_failed = |error: stack_images::SaveError| BuildError::Client { problem: stack_faults::full_text(&error) };
     match (kind, bundle) {
         ("local", _) => match outcome.tree(shared, job).await? {
@@ -178,7 +178,7 @@ async fn one(
             send::file(&session, output, write).await?;
         }
         (_, None) if built.platforms.len() > 1 => {
-            let problem = "an archive for `docker load` has one platform: use `type=oci`".to_owned();
+            let problem = "an archive for `docker load` can hold only one platform: use `type=oci`".to_owned();
             return Err(BuildError::Client { problem });
         }
         (_, bundle) if options.is_directory => {
@@ -225,7 +225,7 @@ async fn write_layout(
 fn names(exporter: &Exporter) -> Result<Vec<Reference>, BuildError> {
     let names = exporter.attrs.get("name").map(String::as_str).unwrap_or_default();
     let read = |name: &str| {
-        let problem = |error| BuildError::Client { problem: format!("`{name}` cannot name an image: {error}") };
+        let problem = |error| BuildError::Client { problem: format!("`{name}` is not a valid image name: {error}") };
         name.trim().parse::<Reference>().map_err(problem)
     };
     names.split(',').filter(|name| !name.trim().is_empty()).map(read).collect()
@@ -252,7 +252,7 @@ async fn push(
             None => images.push(name, false, credentials, &|_| {}).await.map(drop),
         };
         pushed.map_err(|error| BuildError::Client {
-            problem: format!("{name} cannot be pushed: {}", stack_faults::full_text(&error)),
+            problem: format!("cannot push {name}: {}", stack_faults::full_text(&error)),
         })?;
         done(job, vertex, format!("pushing {name}")).await;
     }

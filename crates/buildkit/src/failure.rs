@@ -1,4 +1,4 @@
-//! Pure. Errors as BuildKit's clients show them: with the lines of the Dockerfile.
+//! Pure. Formats errors for BuildKit clients, which show the affected Dockerfile lines.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -9,15 +9,15 @@ use serde_json::json;
 use stack_build::{BuildError, Texts};
 use tonic::{Code, Status};
 
-/// The type of a detail with lines of a source. Its value is JSON.
+/// The type URL of an error detail with source lines. Its value is JSON.
 const SOURCE: &str = "github.com/moby/buildkit/errdefs.Source+json";
 
-/// An error that is about no line.
+/// An error without a source location.
 pub fn status(error: &BuildError) -> Status {
     Status::unknown(error.reason())
 }
 
-/// The error of a build, with the lines where it failed.
+/// A build error with the lines where it occurred.
 pub fn of_build(error: &BuildError, lines: Option<(u32, u32)>, texts: Option<Texts>) -> Status {
     let plain = status(error);
     let (Some((first, last)), Some(texts)) = (lines, texts) else { return plain };
@@ -30,14 +30,14 @@ pub fn of_build(error: &BuildError, lines: Option<(u32, u32)>, texts: Option<Tex
     Status::with_details(Code::Unknown, whole.message.clone(), whole.encode_to_vec().into())
 }
 
-/// An error that a client got and gives back.
+/// An error that a client received and passed back.
 pub fn returned(error: &rpc::Status) -> Status {
     Status::with_details(Code::from_i32(error.code), error.message.clone(), error.encode_to_vec().into())
 }
 
-/// The host has no frontends but its own.
+/// The error for LLB definitions, since only the built-in frontend is supported.
 pub fn no_definitions() -> Status {
     Status::unimplemented(
-        "definitions of other frontends (LLB) are not supported: use a Dockerfile without an external frontend",
+        "definitions from other frontends (LLB) are not supported: use a Dockerfile without an external frontend",
     )
 }

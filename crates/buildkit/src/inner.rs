@@ -1,4 +1,4 @@
-//! Builds of our own: Dockerfiles that combine results, or run a program over them.
+//! Internal builds: generated Dockerfiles that combine results or run a program on them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,17 +14,15 @@ use crate::Shared;
 use crate::bridge;
 use crate::job::Job;
 
-/// A Dockerfile of our own.
+/// A generated Dockerfile.
 pub struct Inner {
-    /// Its text.
     pub dockerfile: String,
-    /// Images by the names that it has for them.
+    /// Images, keyed by their names in the Dockerfile.
     pub images: BTreeMap<String, String>,
-    /// Files of its context.
     pub files: Vec<(String, Vec<u8>)>,
 }
 
-/// The client of such a build. Credentials come from the client of the user.
+/// The client of an internal build. It gets credentials from the user's client.
 struct Source {
     dockerfile: String,
     context: Arc<Context>,
@@ -47,7 +45,7 @@ impl Client for Source {
     }
 }
 
-/// Builds it. With a job, its client sees the steps.
+/// Runs the build. If a job is given, its client sees the steps.
 pub async fn build(
     shared: &Shared,
     job: Option<&Arc<Job>>,
@@ -57,7 +55,7 @@ pub async fn build(
     let Inner { dockerfile, images, files } = inner;
     let context = shared.builder.context(None).await?;
     for (name, content) in files {
-        // Names come from the options of the client.
+        // Use only the last component, because names come from client options.
         let name = name.rsplit('/').next().unwrap_or_default();
         std::fs::write(context.path().join(name), content)
             .map_err(|source| BuildError::Io { action: "write a file of the result", source })?;

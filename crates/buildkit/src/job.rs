@@ -1,4 +1,4 @@
-//! Builds that clients have asked for. `Solve` opens a job. `Status` and the calls of the bridge find it by its reference.
+//! Builds requested by clients. `Solve` opens a job; `Status` and the bridge calls look it up by reference.
 
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,38 +11,37 @@ use tonic::Status;
 
 use crate::outcome::Outcome;
 
-/// The timeout for a job that a call names. A client makes the calls of a build at the same time.
+/// How long to wait for a referenced job to appear. A client makes the calls for a build concurrently.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How long an ended job is known, for a client that asks for its progress late.
+/// How long a finished job is retained, for clients that request its progress late.
 const KNOWN: Duration = Duration::from_secs(10);
-/// The most messages that wait for the client.
+/// Maximum number of messages queued for the client.
 const WAITING: usize = 256;
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change is a single one, so a panic elsewhere leaves the value whole.
+    // Ignore poisoning: a panic cannot leave the value inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The options that a client sends when it opens a job.
 #[derive(Debug, Default)]
 pub struct Wishes {
-    /// Caches of other hosts.
+    /// Remote caches.
     pub caches: CacheOptions,
-    /// Whether it permits steps with all privileges.
+    /// Whether the client allows privileged steps.
     pub privileged: bool,
 }
 
-/// A build.
 #[derive(Default)]
 pub struct Job {
-    /// The session of its client.
+    /// The client's session id.
     pub session: String,
-    /// The options of the build as a whole.
+    /// Options for the whole build.
     pub wishes: Wishes,
     messages: Mutex<Messages>,
-    /// Something was written, read or ended.
+    /// Notified when a message is queued or read, or the job ends.
     changed: Notify,
-    /// What the client returned, if it runs the build itself.
+    /// The client's result, if it drives the build itself.
     returned: Mutex<Option<Result<Vec<String>, Status>>>,
     results: Mutex<HashMap<String, Arc<Outcome>>>,
 }
@@ -50,13 +49,13 @@ pub struct Job {
 #[derive(Default)]
 struct Messages {
     waiting: VecDeque<StatusResponse>,
-    /// Whether a client reads them.
+    /// Whether a client is reading the messages.
     is_heard: bool,
     is_ended: bool,
 }
 
 impl Job {
-    /// Tells the client something. A client that does not read holds up its build.
+    /// Queues a status message. A client that stops reading blocks its build.
     pub async fn tell(&self, message: StatusResponse) {
         let mut message = Some(message);
         loop {
@@ -77,7 +76,7 @@ impl Job {
         }
     }
 
-    /// The next message. None at the end of the job.
+    /// The next message, or `None` once the job has ended.
     pub async fn next(&self) -> Option<StatusResponse> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -97,7 +96,7 @@ impl Job {
         }
     }
 
-    /// The client does not read messages any more.
+    /// Records that the client has stopped reading messages.
     pub fn unheard(&self) {
         locked(&self.messages).is_heard = false;
         self.changed.notify_waiters();
@@ -109,25 +108,24 @@ impl Job {
         self.changed.notify_waiters();
     }
 
-    /// Keeps a result for the client, which refers to it by the answer.
+    /// Stores a result and returns the id that the client uses to refer to it.
     pub fn keep(&self, built: Outcome) -> String {
         let id = format!("{:032x}", rand::random::<u128>());
         locked(&self.results).insert(id.clone(), Arc::new(built));
         id
     }
 
-    /// A result.
     pub fn result(&self, id: &str) -> Option<Arc<Outcome>> {
         locked(&self.results).get(id).cloned()
     }
 
-    /// The client has run its build: the references of the results, or its error.
+    /// Records the outcome of a client-driven build: result references or an error.
     pub fn give(&self, returned: Result<Vec<String>, Status>) {
         *locked(&self.returned) = Some(returned);
         self.changed.notify_waiters();
     }
 
-    /// Waits for what the client returns.
+    /// Waits for the client to call `Return`.
     pub async fn returned(&self) -> Result<Vec<String>, Status> {
         loop {
             let mut changed = std::pin::pin!(self.changed.notified());
@@ -150,7 +148,7 @@ struct Open {
     opened: Notify,
 }
 
-/// Ends a job when it is dropped.
+/// Guard that ends a job on drop.
 pub struct Running {
     pub job: Arc<Job>,
     reference: String,
@@ -165,7 +163,7 @@ impl Drop for Running {
             tokio::time::sleep(KNOWN).await;
             locked(&open.jobs).remove(&reference);
         };
-        // Without a runtime the daemon ends.
+        // Without a runtime the daemon is shutting down.
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
             runtime.spawn(forget);
         }
@@ -178,7 +176,7 @@ impl Jobs {
         let job = Arc::new(Job { session: session.to_owned(), wishes, ..Job::default() });
         let mut jobs = locked(&self.0.jobs);
         if jobs.contains_key(reference) {
-            return Err(Status::already_exists(format!("there is a build `{reference}` already")));
+            return Err(Status::already_exists(format!("build `{reference}` already exists")));
         }
         jobs.insert(reference.to_owned(), Arc::clone(&job));
         drop(jobs);
@@ -186,7 +184,7 @@ impl Jobs {
         Ok(Running { job, reference: reference.to_owned(), open: Arc::clone(&self.0) })
     }
 
-    /// The job with a reference.
+    /// Looks up a job by reference.
     pub async fn get(&self, reference: &str) -> Result<Arc<Job>, Status> {
         let look = async {
             loop {

@@ -1,10 +1,12 @@
-//! BuildKit's protocol over the image builder of this host: what `docker build`, `docker buildx` and Compose speak.
+//! The BuildKit protocol, as used by `docker build`, `docker buildx` and Compose, implemented on this host's image
+//! builder.
 //!
-//! A client opens two connections. On one it calls `Control` (`control`) and `LLBBridge` (`bridge`). On the other, its session, the
-//! roles are exchanged: the host calls services of the client for files (`receive`, `send`), secrets, SSH agents and credentials
-//! (`session`, `client`). `job` has the state of a build, `attributes` its options, `progress` its messages, `export` its results.
+//! A client opens two connections. On the first it calls `Control` (`control`) and `LLBBridge` (`bridge`). On the
+//! second, its session, the roles are reversed: the host calls the client's services for files (`receive`, `send`),
+//! secrets, SSH agents and credentials (`session`, `client`). `job` holds the state of a build, `attributes` its
+//! options, `progress` its messages and `export` its results.
 //!
-//! There is one frontend, `dockerfile.v0`, which is our own. Definitions of other frontends (LLB) are refused.
+//! The only frontend is our own `dockerfile.v0`. Definitions from other frontends (LLB) are rejected.
 
 mod asked;
 mod attest;
@@ -49,18 +51,18 @@ use crate::attributes::{Attributes, Places};
 use crate::job::{Jobs, Wishes};
 use crate::session::Sessions;
 
-/// The most bytes of a message.
+/// Maximum gRPC message size.
 const MESSAGE_LIMIT: usize = 32 << 20;
-/// The window of a stream and of a connection, in bytes.
+/// HTTP/2 flow-control window per stream and per connection, in bytes.
 const WINDOW: u32 = 4 << 20;
 
-/// The services of a host. Clones are the same services.
+/// A host's BuildKit services. Clones share the same state.
 #[derive(Clone)]
 pub struct Buildkit {
     shared: Arc<Shared>,
 }
 
-/// What all connections share.
+/// State shared by all connections.
 struct Shared {
     builder: Builder,
     /// The version of the daemon.
@@ -75,20 +77,19 @@ pub struct SessionBuild {
     pub session: String,
     /// The name of the Dockerfile.
     pub file: String,
-    /// Options of the Dockerfile.
     pub options: Options,
     /// Names of the image.
     pub names: Vec<Reference>,
-    /// Base images are pulled always.
+    /// Always pull base images.
     pub pull: bool,
-    /// Limits of commands.
+    /// Resource limits for commands.
     pub resources: Resources,
-    /// Caches of other hosts.
+    /// Remote caches.
     pub cache_from: Vec<CachePlace>,
 }
 
 impl Buildkit {
-    /// Builds with this builder.
+    /// Creates the services on top of `builder`.
     #[must_use]
     pub fn new(builder: Builder, version: String) -> Self {
         let shared = Shared { builder, version, sessions: Sessions::default(), jobs: Jobs::default() };
@@ -104,22 +105,22 @@ impl Buildkit {
             .add_service(bridge.max_decoding_message_size(MESSAGE_LIMIT))
     }
 
-    /// Serves a connection on which a client calls.
+    /// Serves a client's control connection.
     pub async fn serve(&self, connection: impl AsyncRead + AsyncWrite + Send + Unpin + 'static) {
         let routes = self.routes().into_axum_router();
         let mut server = hyper::server::conn::http2::Builder::new(TokioExecutor::new());
         server.initial_stream_window_size(WINDOW).initial_connection_window_size(WINDOW);
         let served = server.serve_connection(TokioIo::new(connection), TowerToHyperService::new(routes)).await;
         if let Err(error) = served {
-            tracing::debug!(%error, "the connection of a build client ended");
+            tracing::debug!(%error, "a build client's connection ended");
         }
     }
 
-    /// Builds for a client that asks with `POST /build?version=2` and has a session, as Docker's CLI did before buildx. It gets the
-    /// messages of `Status`, encoded.
+    /// Builds for a client that uses `POST /build?version=2` with a session, as Docker's CLI did before buildx.
+    /// `messages` receives the encoded `Status` messages.
     ///
     /// # Errors
-    /// Why there is no image. The text is for people.
+    /// Returns a user-facing message if the build fails.
     pub async fn build(&self, ask: SessionBuild, messages: mpsc::Sender<Vec<u8>>) -> Result<Image, String> {
         let SessionBuild { session, file, options, names, pull, resources, cache_from } = ask;
         let shared = &self.shared;
@@ -152,12 +153,12 @@ impl Buildkit {
         };
         let image = made.await;
         drop(running);
-        // Its panic is in the log.
+        // A panic in the task is already logged.
         let _ = tell.await;
         image
     }
 
-    /// Uses a connection for calls to the client, until it ends.
+    /// Runs a session on a connection until it closes.
     pub async fn attend(
         &self,
         announced: Announcement,

@@ -1,5 +1,5 @@
-//! Pure. Results that are named contexts of other builds, as `target:` in bake files. The client gets a definition for a result, and
-//! sends it back with the other build.
+//! Pure. Results used as named contexts of other builds, like `target:` in bake files. The client receives a definition
+//! for a result and sends it back with the other build.
 
 use std::collections::BTreeMap;
 
@@ -10,19 +10,19 @@ use stack_oci::Digest;
 /// The scheme of these sources.
 const SCHEME: &str = "docker-image://";
 
-/// A definition of the image with this name: its source, and an operation that refers to it.
+/// A definition for the named image: its source, and an operation that refers to it.
 pub fn definition(name: &str) -> Definition {
     let source = SourceOp { identifier: format!("{SCHEME}{name}"), ..SourceOp::default() };
     let source = Op { op: Some(op::Op::Source(source)), ..Op::default() }.encode_to_vec();
     let digest = Digest::of(&source).to_string();
-    // A definition without metadata counts as none.
+    // Clients treat a definition without metadata as empty.
     let metadata = BTreeMap::from([(digest.clone(), OpMetadata::default())]);
     let input = Input { digest, index: 0 };
     let end = Op { inputs: vec![input], ..Op::default() }.encode_to_vec();
     Definition { def: vec![source, end], metadata, ..Definition::default() }
 }
 
-/// The name in such a definition. None for those of other frontends.
+/// Extracts the image name from such a definition. `None` for definitions from other frontends.
 pub fn name(definition: &Definition) -> Option<String> {
     let mut sources = definition.def.iter().filter_map(|bytes| match Op::decode(bytes.as_slice()).ok()?.op? {
         op::Op::Source(source) => Some(source.identifier),
@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_definition_has_its_name() {
+    fn definition_name_round_trips() {
         let mut made = definition("stack.invalid/result@sha256:0");
         assert_eq!(name(&made).as_deref(), Some("stack.invalid/result@sha256:0"));
         let other = Op { op: Some(op::Op::File(bollard_buildkit_proto::pb::FileOp::default())), ..Op::default() };

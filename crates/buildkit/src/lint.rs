@@ -1,4 +1,4 @@
-//! Pure. The checks of a Dockerfile without a build: `docker build --check`.
+//! Pure. Checks a Dockerfile without building it: `docker build --check`.
 
 use std::collections::HashMap;
 use std::fmt::Write as _;
@@ -9,15 +9,15 @@ use serde_json::{Value, json};
 use stack_build::{BuildError, Texts};
 use stack_dockerfile::{BaseImage, Dockerfile, ImageRequest, Images, Options, Warning, check, decode};
 
-/// The name of this request.
+/// The name of this subrequest.
 pub const LINT: &str = "frontend.lint";
 
-/// The findings as clients expect them.
+/// The warnings in the format that clients expect.
 ///
-/// `find` gives the images that are on the host. Without an image, some checks do not run.
+/// `find` looks up local images. Some checks are skipped if an image is not available.
 ///
 /// # Errors
-/// If the Dockerfile cannot be read.
+/// Fails if the Dockerfile cannot be parsed.
 pub fn lint(
     texts: &Texts,
     options: &Options,
@@ -40,7 +40,7 @@ pub fn lint(
     }
     let mut shown = String::new();
     for warning in &report.warnings {
-        // Writing to a text does not fail.
+        // Writing to a `String` cannot fail.
         let _ = writeln!(shown, "{}", warning.render(&texts.name, &text));
     }
     let document = json!({

@@ -1,4 +1,4 @@
-//! The result of a build in the forms that outputs need: an index of its images, or one tree of its files.
+//! Converts a build result to the forms that outputs need: an index of its images, or a single file tree.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -18,7 +18,7 @@ use crate::output_options::OutputOptions;
 /// The result of a build.
 pub struct Outcome {
     pub built: Built,
-    /// The statements about the image of each platform.
+    /// The attestations for each platform's image.
     pub predicates: Vec<Vec<Predicate>>,
 }
 
@@ -27,12 +27,12 @@ impl Outcome {
         self.predicates.iter().any(|own| !own.is_empty())
     }
 
-    /// Whether one manifest cannot describe it.
+    /// Whether the result needs an index instead of a single manifest.
     pub fn needs_index(&self) -> bool {
         self.built.platforms.len() > 1 || self.has_predicates()
     }
 
-    /// The same with the manifests that an output asks for. None if it has them.
+    /// Rewrites the manifests as an output requires. `None` if nothing needs to change.
     pub async fn reformat(&self, builder: &Builder, options: &OutputOptions) -> Result<Option<Self>, BuildError> {
         if !options.changes_manifests() {
             return Ok(None);
@@ -43,7 +43,7 @@ impl Outcome {
         Ok(Some(Self { built: builder.reformat(&self.built, formats).await?, predicates: self.predicates.clone() }))
     }
 
-    /// An index of all images and statements.
+    /// An index of all images and attestations.
     pub async fn bundle(
         &self,
         builder: &Builder,
@@ -61,7 +61,7 @@ impl Outcome {
         Ok(bundle.map_err(|_| BuildError::Interrupted)??)
     }
 
-    /// One tree with the files of all platforms and statements. None if the result has this form already.
+    /// A single tree with the files of all platforms and attestations. `None` if the result already has this form.
     pub async fn tree(&self, shared: &Shared, job: &Arc<Job>) -> Result<Option<Built>, BuildError> {
         if !self.needs_index() {
             return Ok(None);
@@ -75,7 +75,7 @@ impl Outcome {
                 false => String::new(),
             };
             images.insert(format!("result{number}"), image.name());
-            // Writing to a text does not fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(stages, "FROM --platform={} result{number} AS files{number}", image.platform);
             let _ = writeln!(copies, "COPY --from=files{number} / /{directory}");
             for predicate in predicates {

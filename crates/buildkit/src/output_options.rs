@@ -1,4 +1,4 @@
-//! Pure. The attributes of an `--output`. Each has its effect, or a warning.
+//! Pure. Parses the attributes of an `--output`. Each one either takes effect or produces a warning.
 
 use std::collections::{BTreeMap, HashMap};
 
@@ -13,16 +13,16 @@ pub struct OutputOptions {
     /// `tar=false`: an OCI image layout in a directory.
     pub is_directory: bool,
     pub index_annotations: BTreeMap<String, String>,
-    /// Names and values, for one platform or for all.
+    /// Names and values, for one platform or all.
     annotations: Vec<(Option<Platform>, String, String)>,
     compression: Option<LayerCompression>,
-    /// The layers of the base image get the compression, too.
+    /// Also recompress the layers of the base image.
     force_compression: bool,
-    /// About attributes without an effect.
+    /// Warnings about ignored attributes.
     pub warnings: Vec<String>,
 }
 
-/// What a build has made.
+/// The shape of a build's result.
 #[derive(Debug, Clone, Copy)]
 pub struct Exported {
     pub platforms: usize,
@@ -55,7 +55,7 @@ fn compression(attributes: &HashMap<String, String>, is_forced: bool) -> Result<
 }
 
 impl OutputOptions {
-    /// Reads the attributes of an output of a type. The error is for people.
+    /// Parses the attributes for an output type. The error is user-facing.
     pub fn read(kind: &str, attributes: &HashMap<String, String>, exported: Exported) -> Result<Self, String> {
         let mut options = Self::default();
         let (is_stored, is_archive) = (matches!(kind, "moby" | "image"), matches!(kind, "oci" | "docker"));
@@ -63,14 +63,14 @@ impl OutputOptions {
         for (name, value) in attributes.iter().collect::<BTreeMap<_, _>>() {
             let mut unused = None;
             match name.as_str() {
-                // buildx adds them by itself. Names are read with the image.
+                // buildx adds these automatically. Names are parsed when the image is exported.
                 "name" | "attestation-inline" | "buildinfo-attrs" | "prefer-image-digest" | "unpack" => {}
                 "push" if is_stored => options.push = flag(name, value)?,
-                // A warning would come too late for the tag that the push replaces.
+                // Fail instead of warning, because the push would already have overwritten the tag.
                 "push-by-digest" if flag(name, value)? => {
-                    return Err("`push-by-digest` is not supported: push with a tag of its own".to_owned());
+                    return Err("`push-by-digest` is not supported: push with a separate tag".to_owned());
                 }
-                // The host finds each image by its digest.
+                // The host can always look up an image by digest.
                 "name-canonical" if is_stored => {}
                 "tar" if is_archive => options.is_directory = !flag(name, value)?,
                 "compression" | "compression-level" if is_image => {}
@@ -81,7 +81,9 @@ impl OutputOptions {
                 }
                 "rewrite-timestamp" => {
                     let differs = flag(name, value)? != exported.source_date_epoch.is_some();
-                    unused = differs.then_some("times are rewritten exactly with the build argument SOURCE_DATE_EPOCH");
+                    unused = differs.then_some(
+                        "timestamps are rewritten if and only if the build argument SOURCE_DATE_EPOCH is set",
+                    );
                 }
                 "source-date-epoch" => {
                     let differs = value.parse().ok() != exported.source_date_epoch;
@@ -89,15 +91,18 @@ impl OutputOptions {
                 }
                 "platform-split" => {
                     let differs = flag(name, value)? != (exported.platforms > 1);
-                    unused = differs.then_some("several platforms have a directory each, and a single one has none");
+                    unused = differs.then_some(
+                        "multi-platform builds always get one directory per platform, and single-platform builds \
+                         never do",
+                    );
                 }
                 "registry.insecure" => {
-                    unused = flag(name, value)?.then_some("stackd.toml names the insecure registries")
+                    unused = flag(name, value)?.then_some("insecure registries are configured in stackd.toml")
                 }
                 _ if is_image && name.starts_with("annotation") => {
                     unused = options.annotate(name, value, exported.has_index && kind != "docker")?;
                 }
-                _ => unused = Some("this type of output does not have it"),
+                _ => unused = Some("this output type does not support it"),
             }
             options.warnings.extend(unused.map(|reason| format!("the output option `{name}` has no effect: {reason}")));
         }
@@ -107,7 +112,7 @@ impl OutputOptions {
         Ok(options)
     }
 
-    /// Reads `annotation[-LEVEL][[PLATFORM]].NAME`. Answers the reason if it has no effect.
+    /// Parses `annotation[-LEVEL][[PLATFORM]].NAME`. Returns the reason if it has no effect.
     fn annotate(&mut self, key: &str, value: &str, has_index: bool) -> Result<Option<&'static str>, String> {
         let (level, name) = key.split_once('.').ok_or_else(|| format!("the annotation `{key}` has no name"))?;
         let (level, platform) = match level.strip_suffix(']').and_then(|level| level.split_once('[')) {
@@ -122,19 +127,19 @@ impl OutputOptions {
             }
             "annotation-index" if has_index => _ = self.index_annotations.insert(name.to_owned(), value.to_owned()),
             "annotation-index" => {
-                return Ok(Some("one platform without attestations has no index; annotate the manifest"));
+                return Ok(Some("a single platform without attestations has no index; annotate the manifest"));
             }
             _ => return Ok(Some("use the level `manifest` or `index`")),
         }
         Ok(None)
     }
 
-    /// Whether the images need other manifests than the build made.
+    /// Whether the build's manifests must be rewritten.
     pub fn changes_manifests(&self) -> bool {
         self.compression.is_some() || !self.annotations.is_empty()
     }
 
-    /// The format of the image of a platform, given the number of layers of its base image.
+    /// The format for one platform's image, given the number of layers in its base image.
     pub fn format(&self, platform: &Platform, base_layers: usize) -> StepFormat {
         let own = self.annotations.iter().filter(|(only, ..)| only.as_ref().is_none_or(|only| only == platform));
         StepFormat {

@@ -1,4 +1,4 @@
-//! Pure. Events of a build as messages of BuildKit's `Status`, which its clients draw.
+//! Pure. Converts build events to BuildKit `Status` messages, which clients render.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use stack_build::{Event, StepEvent};
 use stack_images::PullProgress;
 use stack_oci::Digest;
 
-/// The steps of a build, as far as they are told.
+/// The steps reported so far.
 #[derive(Debug, Default)]
 pub struct Progress {
-    /// By their digests.
+    /// Keyed by digest.
     steps: BTreeMap<String, Vertex>,
     failed_at: Option<(u32, u32)>,
 }
@@ -21,7 +21,7 @@ pub struct Progress {
 /// The part of a build that reads the Dockerfile.
 pub const DEFINITION: &str = "load build definition";
 
-/// The digest that stands for a part of a build that is no step.
+/// The vertex digest for an internal (non-step) part of a build.
 pub fn internal_vertex(name: &str) -> String {
     Digest::of(name.as_bytes()).to_string()
 }
@@ -30,7 +30,7 @@ fn pull_vertex(reference: &str) -> String {
     internal_vertex(&format!("pull {reference}"))
 }
 
-/// A time in a message.
+/// Converts to a protobuf timestamp.
 pub fn stamp(at: jiff::Timestamp) -> Timestamp {
     Timestamp { seconds: at.as_second(), nanos: at.subsec_nanosecond() }
 }
@@ -43,14 +43,14 @@ fn count(bytes: u64) -> i64 {
     i64::try_from(bytes).unwrap_or(i64::MAX)
 }
 
-/// A warning that a client adds itself.
+/// A warning submitted by the client.
 pub fn warning(warning: WarnRequest) -> StatusResponse {
     let WarnRequest { digest: vertex, level, short, detail, url, info, ranges } = warning;
     let warning = VertexWarning { vertex, level, short, detail, url, info, ranges };
     StatusResponse { warnings: vec![warning], ..StatusResponse::default() }
 }
 
-/// A warning about an option without an effect.
+/// A warning about an ignored option.
 pub fn unused(vertex: &str, text: &str) -> StatusResponse {
     let warning = VertexWarning { vertex: vertex.to_owned(), level: 1, short: text.into(), ..VertexWarning::default() };
     StatusResponse { warnings: vec![warning], ..StatusResponse::default() }
@@ -62,7 +62,7 @@ impl Progress {
         self.failed_at
     }
 
-    /// The message for an event. None if clients have nothing to draw for it.
+    /// The message for an event. `None` if there is nothing to display.
     pub fn message(&mut self, event: Event, at: jiff::Timestamp) -> Option<StatusResponse> {
         match event {
             Event::Pull { reference, progress } => self.pull(&reference, &progress, at),
@@ -107,7 +107,7 @@ impl Progress {
                 step.name = description;
                 step.inputs = inputs.iter().map(Digest::to_string).collect();
                 step.started = Some(at);
-                // A step runs again if the cache of another host has lost its result.
+                // A step runs again if a remote cache no longer has its result.
                 (step.completed, step.cached) = (None, false);
             }
             StepEvent::Cached => {

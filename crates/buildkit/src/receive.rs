@@ -1,5 +1,5 @@
-//! Files from the client: `FileSync.DiffCopy`. The client describes each file, and the host asks for the content of those that it
-//! does not have.
+//! Receives files from the client with `FileSync.DiffCopy`. The client sends each file's metadata, and the host
+//! requests the content it is missing.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::fs::{File, Permissions};
@@ -28,12 +28,12 @@ use tonic::metadata::{AsciiMetadataValue, MetadataMap};
 use crate::MESSAGE_LIMIT;
 use crate::session::Session;
 
-/// The most files whose content is on its way.
+/// Maximum number of files in flight.
 const ASKED: usize = 128;
-/// How many packets may wait for the disk.
+/// Maximum number of packets queued for the disk.
 const PACKETS: usize = 256;
 
-/// Types of files in the modes of Go.
+/// Bits of Go's `fs.FileMode`.
 mod go {
     pub const DIRECTORY: u32 = 1 << 31;
     pub const SYMLINK: u32 = 1 << 27;
@@ -45,16 +45,16 @@ mod go {
     pub const STICKY: u32 = 1 << 20;
 }
 
-/// The files that the client sends.
+/// Selects the files that the client sends.
 #[derive(Debug, Clone, Default)]
 pub struct Selection {
-    /// Paths, and the links on them. Empty for all files.
+    /// Paths to include, following symlinks. Empty means all files.
     pub follow: Vec<String>,
     /// Patterns of a `.dockerignore` file.
     pub exclude: Vec<String>,
 }
 
-/// The patterns of a `.dockerignore` file, as clients expect them.
+/// The patterns of a `.dockerignore` file, in the form that clients expect.
 pub fn patterns(text: &[u8]) -> Vec<String> {
     let text = stack_dockerfile::decode(text);
     let lines = text.lines().filter(|line| !line.starts_with('#')).map(str::trim).filter(|line| !line.is_empty());
@@ -66,7 +66,7 @@ pub fn patterns(text: &[u8]) -> Vec<String> {
     lines.map(clean).collect()
 }
 
-/// Sets a header with several values. Values with other than ASCII characters are encoded.
+/// Sets a multi-valued header, encoding values with non-ASCII characters.
 fn set(headers: &mut MetadataMap, name: &'static str, values: &[String]) -> Result<(), BuildError> {
     let is_plain = values.iter().all(|value| value.bytes().all(|byte| (b' '..=b'~').contains(&byte)));
     if !is_plain {
@@ -78,13 +78,13 @@ fn set(headers: &mut MetadataMap, name: &'static str, values: &[String]) -> Resu
     }
     for value in values {
         let text = if is_plain { value.clone() } else { encoded(value) };
-        let problem = || BuildError::Client { problem: format!("the path {value:?} cannot be sent") };
+        let problem = || BuildError::Client { problem: format!("cannot send the path {value:?}") };
         headers.append(name, text.parse().map_err(|_| problem())?);
     }
     Ok(())
 }
 
-/// A value as in the query of a URL.
+/// Percent-encodes a value as in a URL query.
 fn encoded(value: &str) -> String {
     let mut text = String::new();
     for byte in value.bytes() {
@@ -96,7 +96,8 @@ fn encoded(value: &str) -> String {
     text
 }
 
-/// Makes a directory equal to one of the client. `room` is the most bytes, `size` counts the received ones.
+/// Syncs a local directory with one on the client. `room` is the size limit in bytes, and `size` counts the bytes
+/// received.
 pub async fn receive(
     session: &Session,
     name: &str,
@@ -112,7 +113,7 @@ pub async fn receive(
     set(headers, "exclude-patterns", &selection.exclude)?;
     let mut client = FileSyncClient::new(session.channel.clone()).max_decoding_message_size(MESSAGE_LIMIT);
     let wrong = |status: tonic::Status| BuildError::Client {
-        problem: format!("the client does not send the directory `{name}`: {}", status.message()),
+        problem: format!("the client did not send the directory `{name}`: {}", status.message()),
     };
     let mut answers = client.diff_copy(request).await.map_err(wrong)?.into_inner();
     let root = File::open(to).map_err(|source| BuildError::Io { action: "open the build context", source })?;
@@ -150,11 +151,9 @@ pub async fn receive(
     }
 }
 
-/// Why a file was not received.
 enum Refusal {
-    /// The client did something unexpected.
+    /// The client violated the protocol.
     Client(String),
-    /// The disk refused.
     Disk(String, io::Error),
 }
 
@@ -163,13 +162,13 @@ impl From<Refusal> for BuildError {
         match refusal {
             Refusal::Client(problem) => Self::Client { problem },
             Refusal::Disk(path, source) => {
-                Self::Client { problem: format!("`{path}` of the build context cannot be written: {source}") }
+                Self::Client { problem: format!("cannot write `{path}` in the build context: {source}") }
             }
         }
     }
 }
 
-/// A file whose content is on its way.
+/// A file whose content is in flight.
 struct Coming {
     file: File,
     path: String,
@@ -177,23 +176,23 @@ struct Coming {
     modified: i64,
 }
 
-/// Writes the files. Everything it creates is below its root.
+/// Writes the received files, confined to its root.
 struct Receiver {
     root: OwnedFd,
     requests: mpsc::UnboundedSender<Packet>,
     size: Arc<AtomicU64>,
-    /// The most bytes of new files.
+    /// Maximum total size of new files.
     room: u64,
-    /// The number of the next description.
+    /// The id of the next stat packet.
     next: u32,
     /// All paths that the client has.
     paths: HashSet<String>,
-    /// The last opened directory.
+    /// The most recently opened directory.
     directory: Option<(String, Arc<OwnedFd>)>,
-    /// Files that are not asked for yet.
+    /// Files that have not been requested yet.
     wanted: VecDeque<(u32, Stat)>,
     coming: HashMap<u32, Coming>,
-    /// Directories with their modes and times, which are set at the end.
+    /// Directories with their modes and mtimes, which are applied at the end.
     directories: Vec<(String, u32, i64)>,
     is_described: bool,
     is_finished: bool,
@@ -230,7 +229,7 @@ impl Receiver {
         }
     }
 
-    /// Takes a packet. True at the end.
+    /// Handles a packet. Returns true when the transfer is complete.
     fn take(&mut self, packet: Packet) -> Result<bool, Refusal> {
         match packet.r#type() {
             PacketType::PacketStat => match packet.stat {
@@ -255,19 +254,19 @@ impl Receiver {
         if self.is_described && !self.is_finished && self.wanted.is_empty() && self.coming.is_empty() {
             self.is_finished = true;
             self.finish_directories();
-            // If the client is gone, its packets end.
+            // If the client disconnected, its packet stream ends too.
             let _ = self.requests.send(self::packet(PacketType::PacketFin, 0));
         }
         Ok(false)
     }
 
-    /// The directory of a path, and its last name.
+    /// Opens a path's parent directory and returns it with the last component.
     fn place<'a>(&mut self, path: &'a str) -> Result<(Arc<OwnedFd>, &'a str), Refusal> {
         let is_valid = !path.is_empty()
             && !path.contains('\0')
             && path.split('/').all(|part| !part.is_empty() && part != "." && part != "..");
         if !is_valid {
-            return Err(Refusal::Client(format!("the client sent the path {path:?}")));
+            return Err(Refusal::Client(format!("the client sent the invalid path {path:?}")));
         }
         let (above, name) = path.rsplit_once('/').unwrap_or(("", path));
         if let Some((open, directory)) = &self.directory
@@ -275,7 +274,7 @@ impl Receiver {
         {
             return Ok((Arc::clone(directory), name));
         }
-        // Links on the way stay within the root.
+        // Symlinks in the path are confined to the root.
         let opened = Files::new(self.root.as_fd()).open(if above.is_empty() { "/" } else { above });
         let opened = Arc::new(opened.map_err(|error| Refusal::Disk(path.to_owned(), error))?);
         self.directory = Some((above.to_owned(), Arc::clone(&opened)));
@@ -289,7 +288,7 @@ impl Receiver {
             return Ok(());
         }
         if stat.mode & go::DEVICE != 0 {
-            let problem = format!("the build context has the device `{path}`: exclude it in .dockerignore");
+            let problem = format!("the build context contains the device `{path}`: exclude it in .dockerignore");
             return Err(Refusal::Client(problem));
         }
         let link_source = (stat.mode & (go::DIRECTORY | go::SYMLINK) == 0 && !stat.linkname.is_empty())
@@ -347,7 +346,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Asks for the content of files.
+    /// Requests file contents.
     fn ask(&mut self) -> Result<(), Refusal> {
         while self.coming.len() < ASKED
             && let Some((id, stat)) = self.wanted.pop_front()
@@ -359,7 +358,7 @@ impl Receiver {
             let coming =
                 Coming { file: file.into(), path: stat.path, mode: permissions(stat.mode), modified: stat.mod_time };
             self.coming.insert(id, coming);
-            // If the client is gone, its packets end.
+            // If the client disconnected, its packet stream ends too.
             let _ = self.requests.send(packet(PacketType::PacketReq, id));
         }
         Ok(())
@@ -367,7 +366,7 @@ impl Receiver {
 
     fn content(&mut self, id: u32, bytes: &[u8]) -> Result<(), Refusal> {
         let Some(coming) = self.coming.get_mut(&id) else {
-            return Err(Refusal::Client("the client sent a file that it was not asked for".to_owned()));
+            return Err(Refusal::Client("the client sent a file that was not requested".to_owned()));
         };
         let failed = |path: &str| {
             let path = path.to_owned();
@@ -396,7 +395,7 @@ impl Receiver {
         Ok(())
     }
 
-    /// Removes files of an earlier build that the client does not have any more.
+    /// Removes files from an earlier build that the client no longer has.
     fn remove_others(&mut self) -> Result<(), Refusal> {
         let files = Files::new(self.root.as_fd());
         let mut directories = vec![String::new()];
@@ -414,12 +413,12 @@ impl Receiver {
         Ok(())
     }
 
-    /// Sets modes and times of directories, the deepest first.
+    /// Sets the modes and mtimes of directories, deepest first.
     fn finish_directories(&mut self) {
         for (path, mode, modified) in std::mem::take(&mut self.directories).into_iter().rev() {
             let Ok((directory, name)) = self.place(&path) else { continue };
             let time = TimeSpec::new(modified.div_euclid(1_000_000_000), modified.rem_euclid(1_000_000_000));
-            // Builds do not depend on either.
+            // Ignore errors, because builds depend on neither.
             let _ = fchmodat(
                 &directory,
                 name,
@@ -442,7 +441,7 @@ mod tests {
     }
 
     #[test]
-    fn values_with_other_characters_are_encoded() {
+    fn non_ascii_values_are_encoded() {
         let mut headers = MetadataMap::new();
         set(&mut headers, "followpaths", &["ü b".to_owned(), "c".to_owned()]).unwrap();
         let values: Vec<_> = headers.get_all("followpaths").iter().collect();

@@ -1,4 +1,4 @@
-//! Files to the client: `FileSend.DiffCopy`, as a directory or as one file.
+//! Sends files to the client with `FileSend.DiffCopy`, as a directory or a single file.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -20,15 +20,15 @@ use tonic::{Request, Status};
 
 use crate::session::Session;
 
-/// The header with the number of the output.
+/// The header that carries the output index.
 const OUTPUT: &str = "buildkit-attachable-exporter-id";
-/// How many messages may wait for the client.
+/// Capacity of the send queue.
 const WAITING: usize = 16;
-/// The bytes of a message.
+/// Payload size per message.
 const PIECE: usize = 128 << 10;
 
 fn refused(status: &Status) -> BuildError {
-    BuildError::Client { problem: format!("the client does not take the result: {}", status.message()) }
+    BuildError::Client { problem: format!("the client rejected the result: {}", status.message()) }
 }
 
 fn request<T>(stream: T, output: usize) -> Request<T> {
@@ -37,7 +37,7 @@ fn request<T>(stream: T, output: usize) -> Request<T> {
     request
 }
 
-/// Writes to a file of the client.
+/// Writes to a file on the client.
 pub struct FileWriter(mpsc::Sender<BytesMessage>);
 
 impl Write for FileWriter {
@@ -53,7 +53,7 @@ impl Write for FileWriter {
     }
 }
 
-/// Sends one file. `write` runs on a thread of its own.
+/// Sends a single file. `write` runs on a separate thread.
 pub async fn file(
     session: &Session,
     output: usize,
@@ -64,17 +64,17 @@ pub async fn file(
     let writing = tokio::task::spawn_blocking(move || write(io::BufWriter::with_capacity(PIECE, FileWriter(sender))));
     let sending = async {
         let mut answers = client.diff_copy(request(ReceiverStream::new(receiver), output)).await?.into_inner();
-        // The client ends the stream when it has written the file.
+        // The client closes the stream once it has written the file.
         while answers.message().await?.is_some() {}
         Ok::<_, Status>(())
     };
     let (sent, written) = tokio::join!(sending, writing);
-    // A client that refuses also ends the writer.
+    // A rejection by the client also fails the writer, so report it first.
     sent.map_err(|status| refused(&status))?;
     written.map_err(|_| BuildError::Interrupted)?
 }
 
-/// Sends the files of a result to a directory of the client.
+/// Sends a result's files to a directory on the client.
 pub async fn directory(session: &Session, output: usize, builder: &Builder, built: &Built) -> Result<(), BuildError> {
     let (sender, receiver) = mpsc::channel(WAITING);
     let mut client = DirectoryClient::new(session.channel.clone());
@@ -113,13 +113,13 @@ pub async fn directory(session: &Session, output: usize, builder: &Builder, buil
     read.map_err(|source| BuildError::Io { action: "send the files of the result", source })
 }
 
-/// Describes files and sends those that the client asks for.
+/// Sends file metadata, and the content that the client requests.
 struct Sender<'a> {
     files: Files<'a>,
     packets: mpsc::Sender<Packet>,
-    /// Files by the numbers of their descriptions.
+    /// Paths by stat packet id.
     paths: HashMap<u32, String>,
-    /// The first paths of files with hard links, by device and inode.
+    /// The first path of each hard-linked file, by device and inode.
     linked: HashMap<(u64, u64), String>,
     next: u32,
 }
@@ -129,7 +129,7 @@ impl Sender<'_> {
         self.packets.blocking_send(packet).map_err(|_| io::ErrorKind::BrokenPipe.into())
     }
 
-    /// Describes everything in a directory, in the order of the names.
+    /// Sends the metadata of everything in a directory, sorted by name.
     fn describe(&mut self, directory: &str) -> io::Result<()> {
         let place = if directory.is_empty() { "/" } else { directory };
         let opened = self.files.open(place)?;
@@ -157,7 +157,7 @@ impl Sender<'_> {
         let mut piece = vec![0; PIECE];
         loop {
             let count = file.read(&mut piece)?;
-            // An empty part is the end.
+            // An empty chunk marks the end of the file.
             self.send(part(piece.get(..count).unwrap_or_default().to_vec()))?;
             if count == 0 {
                 return Ok(());
@@ -166,7 +166,7 @@ impl Sender<'_> {
     }
 }
 
-/// A description with the mode as Go has it. None for devices, pipes and sockets.
+/// File metadata with a Go-style mode. `None` for devices, FIFOs and sockets.
 fn stat(
     directory: &OwnedFd,
     name: &str,
@@ -204,7 +204,7 @@ fn stat(
     }))
 }
 
-/// An archive of all files of a result.
+/// Writes an archive of all files in a result.
 pub fn archive(files: Files<'_>, to: impl Write) -> io::Result<()> {
     let root = files.open("/")?;
     let root = File::open(format!("/proc/self/fd/{}", root.as_raw_fd()))?;

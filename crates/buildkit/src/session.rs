@@ -1,4 +1,4 @@
-//! Sessions: connections on which the host calls services of a client.
+//! Sessions: connections over which the host calls a client's services.
 
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -14,10 +14,10 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::WINDOW;
 
-/// The timeout for a session that a request names. Both connections are opened at the same time.
+/// How long to wait for a referenced session to appear. Clients open both connections concurrently.
 const PATIENCE: Duration = Duration::from_secs(15);
 
-/// The headers of a request for a session.
+/// The headers of a session request.
 #[derive(Debug, Clone, Default)]
 pub struct Announcement {
     /// `X-Docker-Expose-Session-Uuid`
@@ -29,7 +29,7 @@ pub struct Announcement {
 }
 
 impl Announcement {
-    /// Reads the headers. `header` gives all values of a name.
+    /// Parses the headers. `header` returns all values for a name.
     #[must_use]
     pub fn read(header: impl Fn(&str) -> Vec<String>) -> Self {
         Self {
@@ -40,17 +40,16 @@ impl Announcement {
     }
 }
 
-/// A session.
 pub struct Session {
     pub channel: Channel,
-    /// The name of the client's files, the same for each build of a directory.
+    /// Identifies the client's files. It is the same for every build of a directory.
     pub key: String,
-    /// Paths of methods in lower case.
+    /// Method paths in lowercase.
     methods: BTreeSet<String>,
 }
 
 impl Session {
-    /// Whether the client has a method: `/moby.filesync.v1.FileSync/DiffCopy`.
+    /// Whether the client implements a method, such as `/moby.filesync.v1.FileSync/DiffCopy`.
     pub fn has(&self, method: &str) -> bool {
         self.methods.contains(&method.to_lowercase())
     }
@@ -68,7 +67,7 @@ impl Sessions {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Serves a session until its connection ends.
+    /// Serves a session until its connection closes.
     pub async fn attend(
         &self,
         announced: Announcement,
@@ -78,7 +77,7 @@ impl Sessions {
         let (ended, end) = oneshot::channel();
         let mut connection = Some(TokioIo::new(Ending { connection, _ended: ended }));
         let connect = tower::service_fn(move |_| {
-            let connection = connection.take().ok_or_else(|| io::Error::other("the client of the build has gone"));
+            let connection = connection.take().ok_or_else(|| io::Error::other("the build client disconnected"));
             std::future::ready(connection)
         });
         let endpoint = Endpoint::from_static("http://session")
@@ -87,19 +86,19 @@ impl Sessions {
         let channel = match endpoint.connect_with_connector(connect).await {
             Ok(channel) => channel,
             Err(error) => {
-                tracing::debug!(%error, "a build session could not be opened");
+                tracing::debug!(%error, "could not open a build session");
                 return;
             }
         };
         let methods = methods.iter().map(|method| method.to_lowercase()).collect();
         self.open().insert(id.clone(), Arc::new(Session { channel, key, methods }));
         self.opened.notify_waiters();
-        // It never gets a value.
+        // No value is ever sent. This completes when the sender is dropped.
         let _ = end.await;
         self.open().remove(&id);
     }
 
-    /// The session with an id.
+    /// Looks up a session by id.
     pub async fn get(&self, id: &str) -> Option<Arc<Session>> {
         let look = async {
             loop {
@@ -115,7 +114,7 @@ impl Sessions {
     }
 }
 
-/// A connection that tells its end.
+/// A connection wrapper that signals when it is closed.
 struct Ending<T> {
     connection: T,
     _ended: oneshot::Sender<()>,

@@ -1,4 +1,4 @@
-//! Pure. The checks of a Dockerfile, with the names and texts that BuildKit documents.
+//! Pure. Dockerfile checks, using the rule names that BuildKit documents.
 
 use std::collections::BTreeSet;
 
@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::position::{self, Span};
 
-/// A check.
+/// A lint rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Rule {
     StageNameCasing,
@@ -32,7 +32,7 @@ pub enum Rule {
     InvalidDefinitionDescription,
     ExposeProtoCasing,
     ExposeInvalidFormat,
-    /// Not a check of BuildKit.
+    /// Not one of BuildKit's checks.
     NonBreakingSpace,
 }
 
@@ -43,13 +43,13 @@ impl Rule {
         self.texts().0
     }
 
-    /// What it is about.
+    /// A one-line description.
     #[must_use]
     pub fn description(self) -> &'static str {
         self.texts().1
     }
 
-    /// Docker's page about it.
+    /// The rule's page in Docker's documentation.
     #[must_use]
     pub fn url(self) -> Option<String> {
         if self == Self::NonBreakingSpace {
@@ -65,7 +65,7 @@ impl Rule {
         Some(format!("https://docs.docker.com/go/dockerfile/rule/{page}/"))
     }
 
-    /// Whether it only runs on request.
+    /// Whether the rule is opt-in.
     #[must_use]
     pub fn is_experimental(self) -> bool {
         matches!(self, Self::CopyIgnoredFile | Self::InvalidDefinitionDescription)
@@ -73,38 +73,45 @@ impl Rule {
 
     fn texts(self) -> (&'static str, &'static str) {
         match self {
-            Self::StageNameCasing => ("StageNameCasing", "Names of stages are in lower case"),
-            Self::FromAsCasing => ("FromAsCasing", "`AS` has the case of `FROM`"),
+            Self::StageNameCasing => ("StageNameCasing", "Stage names should be lowercase"),
+            Self::FromAsCasing => ("FromAsCasing", "`AS` should match the case of `FROM`"),
             Self::NoEmptyContinuation => {
-                ("NoEmptyContinuation", "Empty lines within an instruction become errors in a later release")
+                ("NoEmptyContinuation", "Empty lines within an instruction will become errors in a future release")
             }
             Self::ConsistentInstructionCasing => {
-                ("ConsistentInstructionCasing", "All instructions are in upper case, or all in lower case")
+                ("ConsistentInstructionCasing", "Instructions should be all uppercase or all lowercase")
             }
-            Self::DuplicateStageName => ("DuplicateStageName", "Names of stages are unique"),
-            Self::ReservedStageName => ("ReservedStageName", "`scratch` and `context` are no names of stages"),
+            Self::DuplicateStageName => ("DuplicateStageName", "Stage names should be unique"),
+            Self::ReservedStageName => {
+                ("ReservedStageName", "`scratch` and `context` should not be used as stage names")
+            }
             Self::JsonArgsRecommended => {
-                ("JSONArgsRecommended", "With the exec form of CMD and ENTRYPOINT, the program gets signals")
+                ("JSONArgsRecommended", "Use the exec form of CMD and ENTRYPOINT so that the program receives signals")
             }
-            Self::MaintainerDeprecated => ("MaintainerDeprecated", "A label names the author, not MAINTAINER"),
+            Self::MaintainerDeprecated => {
+                ("MaintainerDeprecated", "Use a label instead of MAINTAINER to name the author")
+            }
             Self::UndefinedArgInFrom => ("UndefinedArgInFrom", "Variables in FROM need an ARG before the first FROM"),
             Self::WorkdirRelativePath => {
                 ("WorkdirRelativePath", "A relative WORKDIR depends on the directory of the base image")
             }
-            Self::UndefinedVar => ("UndefinedVar", "Variables are defined before they are used"),
-            Self::MultipleInstructionsDisallowed => {
-                ("MultipleInstructionsDisallowed", "Only the last CMD, ENTRYPOINT and HEALTHCHECK of a stage counts")
+            Self::UndefinedVar => ("UndefinedVar", "Variables should be defined before they are used"),
+            Self::MultipleInstructionsDisallowed => (
+                "MultipleInstructionsDisallowed",
+                "Only the last CMD, ENTRYPOINT and HEALTHCHECK of a stage takes effect",
+            ),
+            Self::LegacyKeyValueFormat => ("LegacyKeyValueFormat", "ENV and LABEL should use `=`"),
+            Self::InvalidBaseImagePlatform => {
+                ("InvalidBaseImagePlatform", "The base image is for a different platform")
             }
-            Self::LegacyKeyValueFormat => ("LegacyKeyValueFormat", "ENV and LABEL are written with `=`"),
-            Self::InvalidBaseImagePlatform => ("InvalidBaseImagePlatform", "The base image is for another platform"),
             Self::RedundantTargetPlatform => {
-                ("RedundantTargetPlatform", "`--platform=$TARGETPLATFORM` is the default of FROM")
+                ("RedundantTargetPlatform", "`--platform=$TARGETPLATFORM` is the default for FROM")
             }
             Self::SecretsUsedInArgOrEnv => {
                 ("SecretsUsedInArgOrEnv", "ARG and ENV are visible in the image; secrets belong in secret mounts")
             }
             Self::InvalidDefaultArgInFrom => {
-                ("InvalidDefaultArgInFrom", "The defaults of the arguments give a valid base image")
+                ("InvalidDefaultArgInFrom", "The argument defaults should produce a valid base image")
             }
             Self::FromPlatformFlagConstDisallowed => {
                 ("FromPlatformFlagConstDisallowed", "A constant `--platform` prevents builds for other platforms")
@@ -112,11 +119,11 @@ impl Rule {
             Self::CopyIgnoredFile => ("CopyIgnoredFile", "The .dockerignore file excludes a source of COPY or ADD"),
             Self::InvalidDefinitionDescription => (
                 "InvalidDefinitionDescription",
-                "The comment directly before an ARG or a named FROM begins with the name",
+                "The comment directly before an ARG or a named FROM should start with the name",
             ),
-            Self::ExposeProtoCasing => ("ExposeProtoCasing", "Protocols of EXPOSE are in lower case"),
+            Self::ExposeProtoCasing => ("ExposeProtoCasing", "Protocols in EXPOSE should be lowercase"),
             Self::ExposeInvalidFormat => {
-                ("ExposeInvalidFormat", "EXPOSE names ports of the container, without addresses and ports of the host")
+                ("ExposeInvalidFormat", "EXPOSE should list container ports only, without host addresses or host ports")
             }
             Self::NonBreakingSpace => {
                 ("NonBreakingSpace", "A non-breaking space does not separate the words of a command")
@@ -125,19 +132,16 @@ impl Rule {
     }
 }
 
-/// A finding of a check.
+/// A warning from a check.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Warning {
-    /// The position.
     pub span: Span,
-    /// The check.
     pub rule: Rule,
-    /// The finding.
     pub message: String,
 }
 
 impl Warning {
-    /// The message with the underlined text, in several lines.
+    /// Renders the warning with the source lines underlined.
     #[must_use]
     pub fn render(&self, file: &str, text: &str) -> String {
         let message = format!("{}: {}", self.rule.name(), self.message);
@@ -152,19 +156,19 @@ pub struct Checks {
     pub skip_all: bool,
     /// Names of skipped checks.
     pub skip: BTreeSet<String>,
-    /// Whether findings fail the build.
+    /// Whether warnings fail the build.
     pub error: bool,
     /// Runs all experimental checks.
     pub all_experimental: bool,
-    /// Names of experimental checks that run.
+    /// Names of enabled experimental checks.
     pub experimental: BTreeSet<String>,
 }
 
 impl Checks {
-    /// Reads `skip=RULE,RULE;error=true;experimental=all`.
+    /// Parses `skip=RULE,RULE;error=true;experimental=all`.
     ///
     /// # Errors
-    /// Returns the option that is wrong.
+    /// Returns the invalid option.
     pub fn parse(text: &str) -> Result<Self, String> {
         let mut checks = Self::default();
         for option in text.split(';').map(str::trim).filter(|option| !option.is_empty()) {
@@ -183,13 +187,13 @@ impl Checks {
         Ok(checks)
     }
 
-    /// Whether a check runs.
+    /// Whether a check is enabled.
     #[must_use]
     pub fn runs(&self, rule: Rule) -> bool {
         if rule.is_experimental() { self.all_experimental || has(&self.experimental, rule) } else { !self.skips(rule) }
     }
 
-    /// Whether a check is in the list of skipped ones.
+    /// Whether a check is in the skip list.
     pub(crate) fn skips(&self, rule: Rule) -> bool {
         self.skip_all || has(&self.skip, rule)
     }
@@ -199,7 +203,7 @@ fn has(names: &BTreeSet<String>, rule: Rule) -> bool {
     names.iter().any(|name| name.eq_ignore_ascii_case(rule.name()))
 }
 
-/// The spellings of Go's `strconv.ParseBool`.
+/// Accepts the same spellings as Go's `strconv.ParseBool`.
 pub(crate) fn boolean(text: &str) -> Option<bool> {
     match text {
         "1" | "t" | "T" | "true" | "TRUE" | "True" => Some(true),

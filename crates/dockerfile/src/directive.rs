@@ -1,4 +1,4 @@
-//! Pure. The directives in the comments at the start of a Dockerfile: `syntax`, `escape` and `check`.
+//! Pure. Parser directives at the top of a Dockerfile: `syntax`, `escape` and `check`.
 
 use crate::check::Checks;
 use crate::error::ParseError;
@@ -8,22 +8,22 @@ use crate::position::{Located, Span, number};
 /// The directives of a Dockerfile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Directives {
-    /// `# syntax=`: the image of the frontend. This crate reads the language of `docker/dockerfile:1`.
+    /// `# syntax=`: the frontend image. This crate implements the language of `docker/dockerfile:1`.
     pub syntax: Option<String>,
     /// `# escape=`: `\` or a backquote.
     pub escape: char,
-    /// `# check=`: options of the checks.
+    /// `# check=`: options for the checks.
     pub checks: Checks,
-    /// The number of lines they take.
+    /// The number of lines that the directives occupy.
     pub(crate) lines: usize,
 }
 
-/// Reads the directives. They end at the first line that is none.
+/// Parses the directives, stopping at the first line that is not one.
 pub(crate) fn directives(text: &str) -> Result<Directives, Located<ParseError>> {
     let mut found = Directives { syntax: None, escape: '\\', checks: Checks::default(), lines: 0 };
     let mut seen: Vec<String> = Vec::new();
     for (index, line) in text.split('\n').enumerate() {
-        // A script can name the program that builds it.
+        // Allow a shebang line.
         if index == 0 && line.starts_with("#!") {
             found.lines = 1;
             continue;
@@ -54,7 +54,7 @@ pub(crate) fn directives(text: &str) -> Result<Directives, Located<ParseError>> 
     Ok(found)
 }
 
-/// The frontend that `BUILDKIT_SYNTAX` or `# syntax=` asks for, unless it is Docker's, from any registry.
+/// The frontend requested by `BUILDKIT_SYNTAX` or `# syntax=`, unless it is Docker's (from any registry).
 #[must_use]
 pub fn other_frontend(text: &str, options: &Options) -> Option<String> {
     let given = options.arguments.get("BUILDKIT_SYNTAX").filter(|name| !name.is_empty()).cloned();

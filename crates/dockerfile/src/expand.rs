@@ -1,4 +1,4 @@
-//! Pure. Variables, quotes and escapes in the arguments of instructions.
+//! Pure. Expands variables, quotes and escapes in instruction arguments.
 
 use std::collections::BTreeSet;
 use std::iter::Peekable;
@@ -6,101 +6,86 @@ use std::str::Chars;
 
 use crate::pattern;
 
-/// The most bytes of an expanded text. Variables that repeat others grow quickly.
+/// Maximum size of an expanded string. Variables that repeat other variables grow exponentially.
 const MOST_BYTES: usize = 1 << 20;
-/// How deep `${A:-${B:-…}}` may go.
+/// Maximum nesting depth of `${A:-${B:-…}}`.
 const MOST_NESTED: usize = 32;
 
-/// Why a text cannot be expanded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ExpandError {
-    /// A quote is open.
-    #[error("the quote {0} has no end")]
+    #[error("unterminated quote {0}")]
     OpenQuote(char),
-    /// A brace is open.
-    #[error("`${{` has no `}}`")]
+    #[error("`${{` has no closing `}}`")]
     OpenBrace,
-    /// A slash is missing.
-    #[error("a replacement is written `${{NAME/PATTERN/TEXT}}`; the second `/` is missing")]
+    #[error("a replacement has the form `${{NAME/PATTERN/TEXT}}`; the second `/` is missing")]
     MissingSlash,
-    /// There is no name.
-    #[error("`${{` needs the name of a variable")]
+    #[error("`${{` must be followed by a variable name")]
     NoName,
-    /// There is no such modifier.
     #[error(
-        "`${{{name}{modifier}…}}` is not possible; after the name come `}}`, `:-`, `-`, `:+`, `+`, `:?`, `?`, `#`, `%` or `/`"
+        "invalid `${{{name}{modifier}…}}`; the name must be followed by `}}`, `:-`, `-`, `:+`, `+`, `:?`, `?`, \
+         `#`, `%` or `/`"
     )]
     Modifier {
-        /// The variable.
         name: String,
-        /// What follows it.
+        /// The text after the name.
         modifier: String,
     },
     /// `${NAME:?MESSAGE}` without a value.
     #[error("{name}: {message}")]
-    Required {
-        /// The variable.
-        name: String,
-        /// The message.
-        message: String,
-    },
-    /// A pattern is too long.
+    Required { name: String, message: String },
     #[error("the pattern of a variable is too long")]
     Pattern,
-    /// The result is too long.
-    #[error("with its variables, this text is longer than {} MiB", MOST_BYTES >> 20)]
+    #[error("the expanded string is longer than {} MiB", MOST_BYTES >> 20)]
     TooLong,
-    /// Variables within variables.
-    #[error("more than {MOST_NESTED} variables are within each other")]
+    #[error("variables are nested more than {MOST_NESTED} levels deep")]
     TooDeep,
 }
 
-/// How a text is read.
+/// Expansion options.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Rules {
-    /// The escape character.
     pub escape: char,
-    /// Quotes stay in the result.
+    /// Keep quotes in the result.
     pub keep_quotes: bool,
-    /// Variables without a value stay in the result.
+    /// Leave unset variables unexpanded.
     pub keep_unset: bool,
-    /// Quotes are ordinary characters.
+    /// Treat quotes as ordinary characters.
     pub ignore_quotes: bool,
 }
 
 impl Rules {
-    /// The rules of arguments.
+    /// The rules for instruction arguments.
     pub(crate) fn arguments(escape: char) -> Self {
         Self { escape, keep_quotes: false, keep_unset: false, ignore_quotes: false }
     }
 
-    /// The rules of descriptions.
+    /// The rules for step descriptions.
     pub(crate) fn description(escape: char) -> Self {
         Self { escape, keep_quotes: true, keep_unset: true, ignore_quotes: false }
     }
 
-    /// The rules of here-documents.
+    /// The rules for here-documents.
     pub(crate) fn heredoc() -> Self {
         Self { escape: '\\', keep_quotes: false, keep_unset: false, ignore_quotes: true }
     }
 }
 
-/// An expanded text.
+/// An expanded string.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Expansion {
     pub text: String,
-    /// The text at its unquoted white space, also within values of variables.
+    /// The result split at unquoted whitespace, including whitespace in variable values.
     pub words: Vec<String>,
-    /// Variables with a value.
+    /// Referenced variables that are set.
     pub used: BTreeSet<String>,
-    /// Variables without a value, except where the text provides for that.
+    /// Referenced variables that are unset, unless the expression handles that case.
     pub undefined: BTreeSet<String>,
 }
 
 /// Looks up a variable.
 pub(crate) type Lookup<'a> = &'a dyn Fn(&str) -> Option<&'a str>;
 
-/// Expands a text.
+/// Expands a string.
 pub(crate) fn expand<'a>(text: &'a str, rules: Rules, lookup: Lookup<'a>) -> Result<Expansion, ExpandError> {
     let mut state =
         Expander { letters: text.chars().peekable(), rules, lookup, result: Expansion::default(), depth: 0 };
@@ -152,7 +137,7 @@ struct Expander<'a> {
 }
 
 impl<'a> Expander<'a> {
-    /// Reads up to `end`, which is left out, or to the end of the text. In patterns, escapes stay.
+    /// Reads up to but excluding `end`, or to the end of the input. Escapes are preserved in patterns.
     fn until(&mut self, end: Option<char>, keep_escapes: bool, output: &mut Output) -> Result<(), ExpandError> {
         while let Some(letter) = self.letters.next() {
             if Some(letter) == end {
@@ -171,7 +156,7 @@ impl<'a> Expander<'a> {
                     output.push(&text, false)?;
                 }
                 _ if letter == self.rules.escape => {
-                    // At the end of the text it means nothing.
+                    // A trailing escape character is ignored.
                     let Some(escaped) = self.letters.next() else { break };
                     if keep_escapes {
                         output.push(letter.encode_utf8(&mut [0; 4]), false)?;
@@ -226,7 +211,7 @@ impl<'a> Expander<'a> {
         Err(ExpandError::OpenQuote(quote))
     }
 
-    /// The name after `$` or `${`. A digit or a sign is a parameter of the shell.
+    /// Reads the name after `$` or `${`. A digit or symbol is a special shell parameter.
     fn name(&mut self) -> String {
         let mut name = String::new();
         match self.letters.peek() {
@@ -312,7 +297,7 @@ impl<'a> Expander<'a> {
                     (_, Some(value)) => Ok(value.to_owned()),
                     (_, None) if !word.is_empty() => Err(ExpandError::Required { name, message: word }),
                     (_, None) => {
-                        let reason = if value.is_some() { "it is empty" } else { "it has no value" };
+                        let reason = if value.is_some() { "it is empty" } else { "it is not set" };
                         Err(ExpandError::Required { name, message: reason.to_owned() })
                     }
                 }
@@ -334,7 +319,7 @@ impl<'a> Expander<'a> {
             '/' if !colon => {
                 let all = self.letters.next_if_eq(&'/').is_some();
                 let pattern = word(self, '/', true)?;
-                // Escapes stay here, too: this is how the frontend reads it.
+                // Preserve escapes here too, to match Docker's frontend.
                 let text = word(self, '}', true)?;
                 let Some(value) = self.value(&name, true) else {
                     let slashes = if all { "//" } else { "/" };

@@ -23,7 +23,7 @@ fn expanded(text: &str) -> Result<String, ExpandError> {
 }
 
 #[test]
-fn texts_become_what_docker_makes_of_them() {
+fn expansion_matches_docker() {
     for (text, expected) in [
         ("plain", "plain"),
         ("$foo", "bar"),
@@ -45,7 +45,7 @@ fn texts_become_what_docker_makes_of_them() {
         ("$é", "accent"),
         ("$1x", "x"),
         ("$@x", "x"),
-        // The examples of the reference.
+        // Examples from the Dockerfile reference.
         ("${variable:-word}", "word"),
         ("${foo:-word}", "bar"),
         ("${variable:+word}", ""),
@@ -65,7 +65,7 @@ fn texts_become_what_docker_makes_of_them() {
         ("${unset+word}", ""),
         ("${foo:?no}", "bar"),
         ("${empty?no}", ""),
-        // Within each other.
+        // Nested.
         ("${unset:-${foo}}", "bar"),
         ("${unset:-${empty:-${foo}x}}", "barx"),
         ("${unset:-'a}b'}", "a}b"),
@@ -102,19 +102,19 @@ fn texts_become_what_docker_makes_of_them() {
 }
 
 #[test]
-fn wrong_texts_have_reasons() {
+fn invalid_input_reports_a_reason() {
     for (text, expected) in [
-        ("'a", "the quote ' has no end"),
-        ("\"a", "the quote \" has no end"),
-        ("${foo", "`${` has no `}`"),
-        ("${", "`${` has no `}`"),
-        ("${foo:", "`${` has no `}`"),
-        ("${foo:-a", "`${` has no `}`"),
-        ("${}", "`${` needs the name of a variable"),
-        ("${:-a}", "`${` needs the name of a variable"),
+        ("'a", "unterminated quote '"),
+        ("\"a", "unterminated quote \""),
+        ("${foo", "`${` has no closing `}`"),
+        ("${", "`${` has no closing `}`"),
+        ("${foo:", "`${` has no closing `}`"),
+        ("${foo:-a", "`${` has no closing `}`"),
+        ("${}", "`${` must be followed by a variable name"),
+        ("${:-a}", "`${` must be followed by a variable name"),
         ("${unset:?set it}", "unset: set it"),
         ("${empty:?}", "empty: it is empty"),
-        ("${unset?}", "unset: it has no value"),
+        ("${unset?}", "unset: it is not set"),
     ] {
         assert_eq!(expanded(text).unwrap_err().to_string(), expected, "{text}");
     }
@@ -133,7 +133,7 @@ fn words_end_at_unquoted_spaces() {
 }
 
 #[test]
-fn descriptions_keep_what_they_do_not_know() {
+fn descriptions_keep_unset_variables() {
     let text = |text| expand(text, Rules::description('\\'), &lookup).unwrap().text;
     assert_eq!(
         text("echo \"$foo\" '$foo' $unset ${unset} ${unset:-x} $?"),
@@ -149,7 +149,7 @@ fn the_escape_character_can_be_a_backquote() {
 }
 
 #[test]
-fn only_unexpected_gaps_are_undefined() {
+fn only_unhandled_unset_variables_are_undefined() {
     let found = expand("$a ${b} ${c:-x} ${d+x} $foo ${e%x}", Rules::arguments('\\'), &lookup).unwrap();
     assert_eq!(found.undefined.into_iter().collect::<Vec<_>>(), ["a", "b", "e"]);
     assert_eq!(found.used.into_iter().collect::<Vec<_>>(), ["foo"]);
@@ -157,19 +157,19 @@ fn only_unexpected_gaps_are_undefined() {
 
 proptest! {
     #[test]
-    fn no_text_panics(text in "[a${}:\\-+?#%/*'\"\\\\ foo]{0,40}") {
+    fn no_input_panics(text in "[a${}:\\-+?#%/*'\"\\\\ foo]{0,40}") {
         for rules in [Rules::arguments('\\'), Rules::description('`'), Rules::heredoc()] {
             let _ = expand(&text, rules, &lookup);
         }
     }
 
     #[test]
-    fn text_without_signs_stays(text in "[a-z0-9 /.,:=-]{0,40}") {
+    fn plain_text_is_unchanged(text in "[a-z0-9 /.,:=-]{0,40}") {
         prop_assert_eq!(expanded(&text), Ok(text));
     }
 
     #[test]
-    fn quotes_protect(text in "[^']{0,40}") {
+    fn quotes_prevent_expansion(text in "[^']{0,40}") {
         prop_assert_eq!(expanded(&format!("'{text}'")), Ok(text));
     }
 }

@@ -1,4 +1,4 @@
-//! Pure. The steps of a build, and what each needs.
+//! Pure. The build graph: steps and their dependencies.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,60 +11,60 @@ use crate::instruction::{Device, Network, Security};
 use crate::mount::Sharing;
 use crate::position::Span;
 
-/// The number of a node in [`Graph::nodes`].
+/// An index into [`Graph::nodes`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub usize);
 
-/// The number of an input in [`Node::inputs`].
+/// An index into [`Node::inputs`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Input(pub usize);
 
 /// The steps of a build.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Graph {
-    /// The steps. Each comes after its inputs. Steps without a path between them can run at the same time.
+    /// The steps in topological order. Independent steps can run concurrently.
     pub nodes: Vec<Node>,
     /// The results, one for each platform.
     pub results: Vec<BuildResult>,
-    /// The contexts that the steps need, and their paths, which may have `*`, `?` and `[]`. `/` is the whole context.
+    /// The contexts that the steps need, each with its required paths, which may contain `*`, `?` and `[]`. `/` is the
+    /// whole context.
     pub contexts: BTreeMap<String, BTreeSet<String>>,
-    /// `HTTP_PROXY=…` and the like, in upper and lower case, for each `RUN`. They belong to no key and no image.
+    /// Proxy variables such as `HTTP_PROXY=…`, in upper and lower case, for every `RUN`. They affect neither cache keys
+    /// nor the image.
     #[serde(skip)]
     pub proxy: Vec<String>,
-    /// The time of the image, and the latest of files in its new layers, in seconds since 1970.
+    /// The image's timestamp and the upper bound for file timestamps in its new layers, in Unix seconds.
     pub source_date_epoch: Option<i64>,
-    /// Findings of the checks, in the order of the Dockerfile.
+    /// Check warnings, in Dockerfile order.
     pub warnings: Vec<Warning>,
 }
 
 /// The result for one platform.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct BuildResult {
-    /// The platform.
     pub platform: Platform,
-    /// The step with the file system. None for an empty one.
+    /// The step that produces the file system. `None` if it is empty.
     pub root: Option<NodeId>,
-    /// The steps whose changes are the layers above those of the base image, lowest first.
+    /// The steps whose changes form the layers above the base image, bottom first.
     pub layers: Vec<NodeId>,
     /// The configuration, without the new layers: [`ImageConfiguration::finished`] adds them.
     pub configuration: ImageConfiguration,
 }
 
-/// A step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Node {
-    /// What it does.
     pub step: Step,
-    /// The steps whose results it needs.
+    /// The steps that it depends on.
     pub inputs: Vec<NodeId>,
-    /// The text for progress: `[build 2/5] RUN make`.
+    /// The progress label: `[build 2/5] RUN make`.
     pub description: String,
     /// The position of its instruction.
     pub span: Span,
     /// Whether it runs without the cache.
     pub ignore_cache: bool,
-    /// `step` as text, with digests in place of secrets, and without positions and times. With the keys of its inputs it is the key
-    /// for the cache. The files of contexts are no part of it, so steps that use them also need the digest of these files.
+    /// `step` serialized without positions and timestamps, and with secrets replaced by digests. Together with the keys
+    /// of its inputs, it forms the cache key. Context files are not included, so steps that use them also need a digest
+    /// of those files.
     #[serde(skip)]
     pub definition: String,
     /// Identifies the node in messages: the digest of its definition and of its inputs' digests.
@@ -91,26 +91,25 @@ pub enum Step {
     Run(Box<RunStep>),
     /// Copies files.
     Copy(CopyStep),
-    /// Makes a directory with those above it, if it is missing.
+    /// Creates a directory and its parents if they are missing.
     Directory {
-        /// The file system.
+        /// The root file system.
         root: Option<Input>,
         /// An absolute path.
         path: String,
         /// `USER[:GROUP]`, or root.
         owner: Option<String>,
     },
-    /// Puts the layer of a `COPY --link` on a file system.
+    /// Adds the layer of a `COPY --link` on top of a file system.
     Link {
-        /// The file system.
+        /// The base file system.
         lower: Option<Input>,
-        /// The layer.
         upper: Input,
     },
 }
 
 impl Step {
-    /// The file system that it changes.
+    /// The file system that the step modifies.
     #[must_use]
     pub fn root(&self) -> Option<Input> {
         match self {
@@ -120,7 +119,7 @@ impl Step {
         }
     }
 
-    /// Whether it fetches files that no checksum or commit pins.
+    /// Whether the step fetches files that are not pinned by a checksum or commit.
     #[must_use]
     pub fn is_unpinned_download(&self) -> bool {
         let is_commit = |text: &str| text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -140,22 +139,20 @@ impl Step {
 /// An image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageSource {
-    /// The full name.
+    /// The fully qualified name.
     pub reference: String,
     /// The digest of its manifest or index.
     pub digest: Option<Digest>,
-    /// The platform.
     pub platform: Platform,
 }
 
-/// A file from a URL. Its result is a directory with this file, which has mode 0600.
+/// A file downloaded from a URL. The result is a directory that contains the file with mode 0600.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Download {
-    /// The URL.
     pub url: String,
     /// The name of the file.
     pub name: String,
-    /// The digest that the file must have.
+    /// The expected digest.
     pub checksum: Option<Digest>,
 }
 
@@ -164,22 +161,22 @@ pub struct Download {
 pub struct GitSource {
     /// The URL without fragment and query.
     pub remote: String,
-    /// A branch, tag or commit. Otherwise the default branch.
+    /// A branch, tag or commit. `None` means the default branch.
     pub reference: Option<String>,
-    /// The directory to use.
+    /// The subdirectory to use.
     pub directory: Option<String>,
-    /// The start of the commit's hash.
+    /// The expected commit hash, or a prefix of it.
     pub checksum: Option<String>,
-    /// Whether `.git` stays.
+    /// Whether to keep `.git`.
     pub keep_git_directory: bool,
     /// Whether submodules are fetched.
     pub submodules: bool,
 }
 
-/// A command.
+/// A `RUN` command.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunStep {
-    /// The file system.
+    /// The root file system.
     pub root: Option<Input>,
     /// The program and its arguments.
     pub arguments: Vec<String>,
@@ -189,96 +186,81 @@ pub struct RunStep {
     pub directory: String,
     /// `USER[:GROUP]`. Empty for root.
     pub user: String,
-    /// Its mounts.
     pub mounts: Vec<Mount>,
-    /// A here-document with its own interpreter. It is the file `/dev/pipes/NAME`, with mode 0755.
+    /// A here-document with a shebang line. It is mounted as `/dev/pipes/NAME` with mode 0755.
     pub script: Option<File>,
-    /// The network.
     pub network: Network,
-    /// The privileges.
     pub security: Security,
-    /// Its devices.
     pub devices: Vec<Device>,
-    /// The platform.
     pub platform: Platform,
-    /// The host name.
     pub hostname: Option<String>,
-    /// Entries of `/etc/hosts`: names and addresses.
+    /// `/etc/hosts` entries, as names and addresses.
     pub hosts: Vec<(String, String)>,
-    /// Limits of processes.
+    /// Process resource limits.
     pub ulimits: BTreeMap<String, Ulimit>,
     /// The size of `/dev/shm` in bytes.
     pub shm_size: Option<u64>,
 }
 
-/// A file of the Dockerfile.
+/// A file defined inline in the Dockerfile.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct File {
-    /// Its name.
     pub name: String,
-    /// Its text.
     pub content: String,
 }
 
-/// A mount of a command. Targets are absolute.
+/// A `RUN` mount. Targets are absolute paths.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum Mount {
-    /// Files of another step. Changes are lost.
+    /// Files from another step. Changes are discarded.
     Bind {
-        /// The step.
+        /// The source step.
         from: Option<Input>,
-        /// An absolute path there.
+        /// An absolute path in the source.
         source: String,
-        /// The target.
         target: String,
-        /// Whether the command cannot change them.
         read_only: bool,
     },
-    /// A directory that stays on the host.
+    /// A directory that persists on the host between builds.
     Cache {
-        /// Its name.
+        /// The cache id.
         id: String,
-        /// Its first content.
+        /// The source of the initial content.
         from: Option<Input>,
-        /// An absolute path there.
+        /// An absolute path in the source.
         source: String,
-        /// The target.
         target: String,
-        /// Whether the command cannot change it.
         read_only: bool,
-        /// How steps share it.
+        /// How concurrent steps share it.
         sharing: Sharing,
-        /// Its owner and mode at first.
+        /// The initial owner and mode.
         access: Access,
     },
-    /// A directory in memory.
     Tmpfs {
-        /// The target.
         target: String,
         /// Its size in bytes.
         size: Option<u64>,
     },
-    /// A secret.
     Secret {
-        /// Its name.
+        /// The secret id.
         id: String,
-        /// The file.
+        /// The path to mount it at.
         target: Option<String>,
-        /// The variable.
+        /// The environment variable to set.
         environment: Option<String>,
-        /// Whether the step fails without it.
+        /// Whether the step fails if it is missing.
         required: bool,
         /// The owner and mode of the file.
         access: Access,
     },
     /// The socket of an SSH agent.
     Ssh {
-        /// The name of the agent.
+        /// The agent id.
         id: String,
-        /// The socket. `SSH_AUTH_SOCK` names the first one.
+        /// The socket path. `SSH_AUTH_SOCK` points to the first one.
         target: String,
-        /// Whether the step fails without it.
+        /// Whether the step fails if it is missing.
         required: bool,
         /// The owner and mode of the socket.
         access: Access,
@@ -288,26 +270,23 @@ pub enum Mount {
 /// An owner and mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Access {
-    /// The user's number.
     pub uid: u32,
-    /// The group's number.
     pub gid: u32,
-    /// The permissions.
     pub mode: u32,
 }
 
 /// Copies files to one destination.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyStep {
-    /// The file system. `COPY --link` has none.
+    /// The root file system. `None` for `COPY --link`.
     pub root: Option<Input>,
-    /// The sources, in this order.
+    /// The sources, in order.
     pub sources: Vec<CopySource>,
-    /// An absolute path. With `/` at its end it is a directory.
+    /// An absolute path. A trailing `/` marks a directory.
     pub destination: String,
-    /// `USER[:GROUP]`, or root. With names, the file system has `/etc/passwd` and `/etc/group`.
+    /// `USER[:GROUP]`, or root if unset. Names are resolved through the file system's `/etc/passwd` and `/etc/group`.
     pub owner: Option<String>,
-    /// An octal number, or changes such as `u+x`. Otherwise files keep their mode.
+    /// An octal mode, or a symbolic one such as `u+x`. If unset, files keep their mode.
     pub mode: Option<String>,
     /// Patterns of excluded files, for [`crate::Ignore::from_patterns`].
     pub exclude: Vec<String>,
@@ -317,13 +296,14 @@ pub struct CopyStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CopySource {
-    /// Files of another step. Of a directory, only its content is copied. Symbolic links at the path itself are followed.
+    /// Files from another step. For a directory, only its contents are copied. A symlink at the path itself is
+    /// followed.
     Files {
-        /// The step. None for an empty file system.
+        /// The source step. `None` for an empty file system.
         from: Option<Input>,
-        /// An absolute path, which may have `*`, `?` and `[]`.
+        /// An absolute path, which may contain `*`, `?` and `[]`.
         path: String,
-        /// `--parents`: the pattern of the files below `path`, which keep their directories.
+        /// `--parents`: a pattern relative to `path`. Matching files keep their parent directories.
         keep_parents: Option<String>,
         /// Whether archives are unpacked.
         unpack: bool,

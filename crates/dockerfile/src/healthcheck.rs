@@ -1,4 +1,4 @@
-//! Pure. `HEALTHCHECK`, and durations as Go writes them: `1m30s`.
+//! Pure. `HEALTHCHECK`, and durations in Go's format: `1m30s`.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ fn parse_duration(text: &str) -> Option<Duration> {
     stack_units::duration::parse(text).ok()
 }
 
-/// Writes a duration for the history: `1m30s`.
+/// Formats a duration for the image history: `1m30s`.
 pub(crate) fn write_duration(duration: Option<Duration>) -> String {
     let duration = duration.unwrap_or_default();
     let total = duration.as_secs();

@@ -1,4 +1,4 @@
-//! Pure. `.dockerignore` files: which paths of a build context are left out.
+//! Pure. `.dockerignore` files, which exclude paths from a build context.
 
 use std::collections::BTreeMap;
 
@@ -7,25 +7,20 @@ use regex::{Regex, RegexSet, RegexSetBuilder};
 use crate::paths::clean;
 use crate::text::decode;
 
-/// The most bytes of the compiled patterns.
+/// Size limit for the compiled patterns.
 const MOST_COMPILED: usize = 32 << 20;
-/// The most patterns with wildcards.
+/// Maximum number of patterns with wildcards.
 const MOST_WILDCARDS: usize = 5000;
 
-/// Why a `.dockerignore` file cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum IgnoreError {
-    /// A pattern is wrong.
-    #[error("line {line}: `{pattern}` is no pattern: {reason}")]
+    #[error("line {line}: `{pattern}` is not a valid pattern: {reason}")]
     Pattern {
-        /// The line, from 1.
+        /// The line number, starting at 1.
         line: usize,
-        /// What was written.
         pattern: String,
-        /// The reason.
         reason: &'static str,
     },
-    /// The file has too many patterns.
     #[error("there are more than {MOST_WILDCARDS} patterns with wildcards, or they are too long")]
     TooLarge,
 }
@@ -33,11 +28,10 @@ pub enum IgnoreError {
 /// Whether a path belongs to the build context.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Decision {
-    /// It does.
     Include,
-    /// It does not. If it is a directory, files below it may.
+    /// Excluded, but files under it may be included.
     Exclude,
-    /// It does not, and nothing below it does.
+    /// Excluded, along with everything under it.
     ExcludeAll,
 }
 
@@ -46,38 +40,38 @@ pub enum Decision {
 pub struct Ignore {
     /// For each pattern, whether it begins with `!`.
     exceptions: Vec<bool>,
-    /// The last pattern with this path, for patterns without wildcards.
+    /// For literal patterns, the index of the last pattern with each path.
     paths: BTreeMap<String, usize>,
-    /// The patterns with wildcards. Each matches a path, and all paths below it.
+    /// The wildcard patterns. Each matches a path and everything under it.
     set: RegexSet,
-    /// The numbers of these patterns.
+    /// The pattern index of each entry in `set`.
     numbers: Vec<usize>,
-    /// `!` patterns with wildcards, and what decides whether a path below a directory can match.
+    /// `!` patterns with wildcards, split into components to test whether anything under a directory can match.
     open: Vec<(usize, Vec<Component>)>,
     excludes_everything: bool,
 }
 
 #[derive(Debug, Clone)]
 enum Component {
-    /// Has `**`, so everything below can match.
+    /// Contains `**`, so anything below can match.
     Anything,
     Name(Regex),
 }
 
 impl Ignore {
-    /// Reads a `.dockerignore` file.
+    /// Parses a `.dockerignore` file.
     ///
     /// # Errors
-    /// If a pattern is wrong.
+    /// Fails if a pattern is invalid.
     pub fn parse(bytes: &[u8]) -> Result<Self, IgnoreError> {
         let text = decode(bytes);
         Self::from_lines(text.split('\n').enumerate().filter(|(_, line)| !line.starts_with('#')))
     }
 
-    /// Uses patterns without comments, such as those of `--exclude`.
+    /// Compiles patterns without comment handling, such as those of `--exclude`.
     ///
     /// # Errors
-    /// If a pattern is wrong.
+    /// Fails if a pattern is invalid.
     pub fn from_patterns<'a>(patterns: impl IntoIterator<Item = &'a str>) -> Result<Self, IgnoreError> {
         Self::from_lines(patterns.into_iter().enumerate())
     }
@@ -118,7 +112,8 @@ impl Ignore {
         Ok(Self { exceptions, paths, set, numbers, open, excludes_everything })
     }
 
-    /// Decides about a path of the context, such as `src/main.rs`. The last pattern that matches it or a directory above it counts.
+    /// Decides whether to include a context path such as `src/main.rs`. The last pattern that matches the path or one
+    /// of its ancestors wins.
     #[must_use]
     pub fn decide(&self, path: &str) -> Decision {
         let path = path.trim_matches('/');
@@ -132,7 +127,7 @@ impl Ignore {
         if self.exceptions[last] {
             return Decision::Include;
         }
-        // This pattern also matches everything below, so only a later exception counts there.
+        // This pattern also matches everything below, so only a later exception can override it.
         let below = format!("{path}/");
         let mut plain = self.paths.range(below.clone()..).take_while(|(known, _)| known.starts_with(&below));
         let mut open = self.open.iter().skip_while(|(number, _)| *number < last);
@@ -141,7 +136,7 @@ impl Ignore {
         if can_match { Decision::Exclude } else { Decision::ExcludeAll }
     }
 
-    /// Whether the context does not have this path.
+    /// Whether the path is excluded.
     #[must_use]
     pub fn excludes(&self, path: &str) -> bool {
         self.decide(path) != Decision::Include
@@ -153,7 +148,7 @@ impl Ignore {
         self.exceptions.contains(&true)
     }
 
-    /// Whether a pattern excludes all of the context.
+    /// Whether a pattern excludes the entire context.
     pub(crate) fn excludes_everything(&self) -> bool {
         self.excludes_everything
     }
@@ -168,7 +163,7 @@ fn can_match_below(components: &[Component], directory: &str) -> bool {
             return false;
         }
     }
-    // The pattern is the directory itself, or one above it.
+    // The pattern matches the directory itself or an ancestor.
     true
 }
 
@@ -183,9 +178,9 @@ fn components(path: &str) -> Result<Vec<Component>, &'static str> {
     path.split('/').map(component).collect()
 }
 
-/// The regular expression of a pattern.
+/// Translates a pattern to a regular expression.
 fn expression(pattern: &str) -> Result<String, &'static str> {
-    // `**name` matches at the end of a name, other than `a**name`.
+    // Unlike `a**name`, `**name` is a plain suffix match.
     if let Some(rest) = pattern.strip_prefix("**")
         && !rest.starts_with('/')
         && !rest.contains(['*', '?', '[', '\\'])
@@ -216,7 +211,7 @@ fn escaped(letter: char) -> String {
 
 /// `[a-z]` or `[^a-z]`, after the `[`.
 fn class(letters: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Result<String, &'static str> {
-    const OPEN: &str = "`[` has no `]`";
+    const OPEN: &str = "`[` has no closing `]`";
     let mut text = String::from(if letters.next_if_eq(&'^').is_some() { "[^" } else { "[" });
     let member = |letters: &mut std::iter::Peekable<std::str::Chars<'_>>| match letters.next().ok_or(OPEN)? {
         '\\' => letters.next().ok_or(OPEN),
@@ -230,7 +225,7 @@ fn class(letters: &mut std::iter::Peekable<std::str::Chars<'_>>) -> Result<Strin
         let first = member(letters)?;
         let last = if letters.next_if_eq(&'-').is_some() { member(letters)? } else { first };
         if last < first {
-            return Err("a range in `[]` goes backwards");
+            return Err("a range in `[]` is reversed");
         }
         text.push_str(&format!("\\x{{{:x}}}-\\x{{{:x}}}", u32::from(first), u32::from(last)));
         empty = false;

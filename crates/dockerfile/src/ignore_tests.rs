@@ -7,9 +7,9 @@ fn excludes(patterns: &str, path: &str) -> bool {
 }
 
 #[test]
-fn patterns_mean_what_docker_makes_of_them() {
+fn patterns_match_as_in_docker() {
     for (patterns, path, expected) in [
-        // The examples of the reference.
+        // Examples from the Dockerfile reference.
         ("*/temp*", "somedir/temporary.txt", true),
         ("*/temp*", "somedir/temp", true),
         ("*/temp*", "temp", false),
@@ -24,7 +24,7 @@ fn patterns_mean_what_docker_makes_of_them() {
         ("*.md\n!README*.md\nREADME-secret.md", "README-secret.md", true),
         ("*.md\nREADME-secret.md\n!README*.md", "README-secret.md", false),
         ("# comment\n\n  a  ", "a", true),
-        // Cases of moby/patternmatcher.
+        // Cases from moby/patternmatcher.
         ("**", "file", true),
         ("**", "dir/file", true),
         ("**/", "file", true),
@@ -73,7 +73,7 @@ fn patterns_mean_what_docker_makes_of_them() {
             "dist/proxy.py-2.4.0rc3.dev36+g08acad9-py3-none-any.whl",
             true,
         ),
-        // Directories above, slashes and order.
+        // Parent directories, slashes and ordering.
         ("docs", "docs/a/b", true),
         ("docs\n!docs/README.md", "docs/README.md", false),
         ("docs\n!docs/README.md", "docs/other", true),
@@ -106,20 +106,20 @@ fn directories_without_exceptions_can_be_skipped() {
 }
 
 #[test]
-fn wrong_patterns_have_a_line_and_a_reason() {
+fn invalid_patterns_report_line_and_reason() {
     for (text, expected) in [
-        ("a\n!", "line 2: `!` is no pattern: a path must follow `!`"),
-        ("a[", "line 1: `a[` is no pattern: `[` has no `]`"),
-        ("[]", "line 1: `[]` is no pattern: `[]` is empty"),
-        ("[z-a]", "line 1: `[z-a]` is no pattern: a range in `[]` goes backwards"),
-        ("a\\", "line 1: `a\\` is no pattern: a character must follow `\\`"),
+        ("a\n!", "line 2: `!` is not a valid pattern: a path must follow `!`"),
+        ("a[", "line 1: `a[` is not a valid pattern: `[` has no closing `]`"),
+        ("[]", "line 1: `[]` is not a valid pattern: `[]` is empty"),
+        ("[z-a]", "line 1: `[z-a]` is not a valid pattern: a range in `[]` is reversed"),
+        ("a\\", "line 1: `a\\` is not a valid pattern: a character must follow `\\`"),
     ] {
         assert_eq!(Ignore::parse(text.as_bytes()).unwrap_err().to_string(), expected);
     }
 }
 
 #[test]
-fn many_paths_take_little_time() {
+fn matching_many_paths_is_fast() {
     let patterns = "**/node_modules\n**/*.log\ntarget\n.git\n**/.cache/**\n!docs/**/*.md\n*.tmp\n**/__pycache__\n";
     let ignore = Ignore::parse(patterns.as_bytes()).unwrap();
     let excluded = (0..100_000)
@@ -136,13 +136,13 @@ fn many_paths_take_little_time() {
 
 proptest! {
     #[test]
-    fn no_text_panics(text in "[a-c*?!/\\\\\\[\\]^. \n-]{0,30}", path in "[a-c/.]{0,12}") {
+    fn no_input_panics(text in "[a-c*?!/\\\\\\[\\]^. \n-]{0,30}", path in "[a-c/.]{0,12}") {
         if let Ok(ignore) = Ignore::parse(text.as_bytes()) {
             let _ = ignore.decide(&path);
         }
     }
 
-    /// A skipped directory has nothing that belongs to the context.
+    /// A skipped directory must not contain any included path.
     #[test]
     fn skipped_directories_have_nothing_to_keep(
         patterns in prop::collection::vec("!?[ab*]{1,2}(/[ab*]{1,2}){0,2}", 1..5),

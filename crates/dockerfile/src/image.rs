@@ -1,4 +1,4 @@
-//! Pure. The configuration of an image: the OCI image specification with Docker's additions.
+//! Pure. Image configuration: the OCI image specification with Docker's extensions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,34 +12,32 @@ pub struct ImageConfiguration {
     /// RFC 3339.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<String>,
-    /// The author.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
     /// `amd64`, `arm64`, …
     pub architecture: String,
     /// `linux`.
     pub os: String,
-    /// The architecture's level.
+    /// The CPU variant.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub variant: Option<String>,
-    /// The version of Windows.
+    /// The Windows version.
     #[serde(rename = "os.version", skip_serializing_if = "Option::is_none")]
     pub os_version: Option<String>,
-    /// Features that Windows needs.
+    /// Required Windows features.
     #[serde(rename = "os.features", deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub os_features: Vec<String>,
-    /// Defaults of containers.
+    /// Default settings for containers.
     #[serde(deserialize_with = "or_default")]
     pub config: ContainerConfiguration,
-    /// The layers.
     #[serde(deserialize_with = "or_default")]
     pub rootfs: RootFs,
-    /// How it was made.
+    /// The build history.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub history: Vec<History>,
 }
 
-/// Defaults of containers.
+/// Default settings for containers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct ContainerConfiguration {
@@ -52,31 +50,28 @@ pub struct ContainerConfiguration {
     /// `NAME=value`
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub env: Vec<String>,
-    /// Before the command.
+    /// Prepended to the command.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub entrypoint: Vec<String>,
-    /// The command, or arguments of the entrypoint.
+    /// The command, or the arguments for the entrypoint.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub cmd: Vec<String>,
-    /// Directories of anonymous volumes.
+    /// Mount points of anonymous volumes.
     #[serde(with = "keys", skip_serializing_if = "BTreeSet::is_empty")]
     pub volumes: BTreeSet<String>,
-    /// The working directory.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "String::is_empty")]
     pub working_dir: String,
-    /// Labels.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Instructions for images that are based on this one.
+    /// `ONBUILD` triggers for images based on this one.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub on_build: Vec<String>,
     /// The signal that stops containers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stop_signal: Option<String>,
-    /// The shell of the shell form.
+    /// The shell used for the shell form.
     #[serde(deserialize_with = "or_default", skip_serializing_if = "Vec::is_empty")]
     pub shell: Vec<String>,
-    /// The health check.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub healthcheck: Option<HealthConfiguration>,
     /// Whether the arguments are already escaped. Only Windows reads this.
@@ -109,7 +104,7 @@ pub struct RootFs {
     /// Always `layers`.
     #[serde(rename = "type")]
     pub kind: String,
-    /// The digests of the uncompressed archives, lowest first.
+    /// The digests of the uncompressed archives, bottom first.
     #[serde(deserialize_with = "or_default")]
     pub diff_ids: Vec<Digest>,
 }
@@ -120,7 +115,7 @@ impl Default for RootFs {
     }
 }
 
-/// A step that made an image.
+/// An entry in an image's build history.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct History {
@@ -130,13 +125,12 @@ pub struct History {
     /// The instruction.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created_by: Option<String>,
-    /// The author.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub author: Option<String>,
-    /// The builder.
+    /// Identifies the builder.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub comment: Option<String>,
-    /// Whether it made no layer.
+    /// Whether the step added no layer.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub empty_layer: bool,
 }
@@ -153,15 +147,12 @@ impl ImageConfiguration {
         }
     }
 
-    /// Reads a configuration.
-    ///
-    /// # Errors
-    /// If it is none.
+    /// Parses an image configuration.
     pub fn read(document: &[u8]) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(document)
     }
 
-    /// The configuration with its new layers and its time. Steps without a time get the same one.
+    /// Adds the new layers and the creation time. History entries without a timestamp get the same time.
     #[must_use]
     pub fn finished(mut self, layers: &[Digest], created: &str) -> Self {
         self.rootfs.diff_ids.extend_from_slice(layers);
@@ -172,7 +163,6 @@ impl ImageConfiguration {
         self
     }
 
-    /// The platform.
     #[must_use]
     pub fn platform(&self) -> Platform {
         Platform { os: self.os.clone(), architecture: self.architecture.clone(), variant: self.variant.clone() }
@@ -184,7 +174,7 @@ fn or_default<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(deserial
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// A set, written as an object of empty objects.
+/// A set serialized as an object with empty objects as values.
 mod keys {
     use super::{BTreeMap, BTreeSet, Deserialize, Deserializer, Serializer};
 

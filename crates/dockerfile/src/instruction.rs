@@ -1,4 +1,4 @@
-//! Pure. The instructions of a Dockerfile as they are written, before variables are expanded.
+//! Pure. Dockerfile instructions as written, before variable expansion.
 
 use serde::{Deserialize, Serialize};
 use stack_oci::Healthcheck;
@@ -8,23 +8,22 @@ use crate::position::Span;
 /// The instructions between one `FROM` and the next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stage {
-    /// The `FROM`.
+    /// The position of the `FROM`.
     pub span: Span,
-    /// `FROM` as it is written.
+    /// The `FROM` keyword as written.
     pub keyword: String,
-    /// The line without continuations.
+    /// The line with continuations joined.
     pub source: String,
     /// The comments directly before it.
     pub comments: Vec<String>,
-    /// An image, an earlier stage or `scratch`. May have variables.
+    /// An image, an earlier stage or `scratch`. May contain variables.
     pub base: String,
     /// The name after `AS`, in lower case.
     pub name: Option<String>,
-    /// `AS` and the name as they are written.
+    /// `AS` and the name, as written.
     pub name_as_written: Option<(String, String)>,
-    /// The value of `--platform`. May have variables.
+    /// The value of `--platform`. May contain variables.
     pub platform: Option<String>,
-    /// Its instructions.
     pub instructions: Vec<Instruction>,
 }
 
@@ -43,15 +42,14 @@ fn description<'a>(comments: &'a [String], name: &str) -> Option<&'a str> {
 /// An instruction with its position.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instruction {
-    /// The position, with continuation lines and here-documents.
+    /// The position, including continuation lines and here-documents.
     pub span: Span,
-    /// The first word as it is written.
+    /// The keyword as written.
     pub keyword: String,
-    /// The line without continuations.
+    /// The line with continuations joined.
     pub source: String,
     /// The comments directly before it.
     pub comments: Vec<String>,
-    /// What it does.
     pub command: Command,
 }
 
@@ -66,39 +64,24 @@ impl Instruction {
 /// What an instruction does.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// `ADD`
     Add(Transfer),
     /// `ARG`: names with their defaults.
     Arg(Vec<Argument>),
-    /// `CMD`
     Cmd(CommandLine),
-    /// `COPY`
     Copy(Transfer),
-    /// `ENTRYPOINT`
     Entrypoint(CommandLine),
-    /// `ENV`
     Env(Vec<Pair>),
-    /// `EXPOSE`
     Expose(Vec<String>),
-    /// `HEALTHCHECK`
     Healthcheck(Healthcheck),
-    /// `LABEL`
     Label(Vec<Pair>),
-    /// `MAINTAINER`
     Maintainer(String),
-    /// `ONBUILD`: the instruction for images based on this one, with its here-documents.
+    /// `ONBUILD`: the trigger instruction, including its here-documents.
     Onbuild(String),
-    /// `RUN`
     Run(Run),
-    /// `SHELL`
     Shell(Vec<String>),
-    /// `STOPSIGNAL`
     StopSignal(String),
-    /// `USER`
     User(String),
-    /// `VOLUME`
     Volume(Vec<String>),
-    /// `WORKDIR`
     Workdir(String),
 }
 
@@ -131,27 +114,24 @@ impl Command {
 /// A build argument.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Argument {
-    /// The name.
     pub name: String,
-    /// The default.
     pub default: Option<String>,
 }
 
 /// A name and its value.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pair {
-    /// The name.
     pub name: String,
-    /// The value, with quotes and variables.
+    /// The raw value, including quotes and variables.
     pub value: String,
-    /// Whether it is written `NAME VALUE`, without `=`.
+    /// Whether it uses the legacy `NAME VALUE` form, without `=`.
     pub legacy: bool,
 }
 
-/// A command in one of its two forms.
+/// A command in shell or exec form.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CommandLine {
-    /// For the shell.
+    /// A command line for the shell.
     Shell(String),
     /// The program and its arguments.
     Exec(Vec<String>),
@@ -164,9 +144,8 @@ pub struct Transfer {
     pub from: Option<String>,
     /// Paths, patterns, and for `ADD` also URLs.
     pub sources: Vec<String>,
-    /// Files written in the Dockerfile.
+    /// Files defined inline as here-documents.
     pub documents: Vec<Heredoc>,
-    /// The destination.
     pub destination: String,
     /// `--chown`
     pub chown: Option<String>,
@@ -189,9 +168,7 @@ pub struct Transfer {
 /// `RUN`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Run {
-    /// The command.
     pub line: CommandLine,
-    /// Its here-documents.
     pub documents: Vec<Heredoc>,
     /// The values of `--mount`.
     pub mounts: Vec<String>,
@@ -206,9 +183,9 @@ pub struct Run {
 /// A device for a `RUN`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Device {
-    /// Its name in the Container Device Interface: `vendor.com/class=name`, or a class.
+    /// A Container Device Interface name (`vendor.com/class=name`) or class.
     pub name: String,
-    /// Whether the step fails without it.
+    /// Whether the step fails if it is missing.
     pub required: bool,
 }
 
@@ -216,7 +193,7 @@ pub struct Device {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Network {
-    /// The network of builds.
+    /// The default build network.
     #[default]
     Default,
     /// Only the loopback interface.
@@ -229,30 +206,30 @@ pub enum Network {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Security {
-    /// Those of a container.
+    /// The privileges of a normal container.
     #[default]
     Sandbox,
-    /// All of them. The caller decides whether this is permitted.
+    /// Full privileges. The caller decides whether this is allowed.
     Insecure,
 }
 
-/// Text within the Dockerfile that is used as a file.
+/// A here-document: inline text used as a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heredoc {
-    /// Its name, which also ends it.
+    /// The delimiter, which also serves as the file name.
     pub name: String,
-    /// The text, with all tabs.
+    /// The content, before tabs are stripped.
     pub content: String,
-    /// Whether `COPY` and `ADD` expand its variables. Quotes around the name prevent it.
+    /// Whether `COPY` and `ADD` expand variables in it. Quoting the delimiter disables this.
     pub expand: bool,
-    /// `<<-`: whether tabs at the start of lines are left out.
+    /// `<<-`: whether leading tabs are stripped.
     pub strip_tabs: bool,
-    /// The number before `<<`.
+    /// The file descriptor number before `<<`.
     pub descriptor: u32,
 }
 
 impl Heredoc {
-    /// The text of the file.
+    /// The resulting file content.
     #[must_use]
     pub fn text(&self) -> String {
         if !self.strip_tabs {

@@ -1,4 +1,5 @@
-//! Pure. Dockerfiles and `.dockerignore` files to a graph of build steps, as the frontend `docker/dockerfile:1` reads them.
+//! Pure. Converts Dockerfiles and `.dockerignore` files to a graph of build steps, following the `docker/dockerfile:1`
+//! frontend.
 //!
 //! ```
 //! use stack_dockerfile::{BaseImage, Dockerfile, ImageConfiguration, Images, Options, Plan, plan};
@@ -12,7 +13,7 @@
 //!     match plan(&dockerfile, &options, &images)? {
 //!         Plan::Resolve(missing) => {
 //!             for image in missing {
-//!                 // A registry has the digest and the configuration.
+//!                 // A real caller fetches the digest and configuration from a registry.
 //!                 let configuration = ImageConfiguration::empty(&image.request.platform);
 //!                 images.insert(image.request, BaseImage { digest: None, configuration });
 //!             }

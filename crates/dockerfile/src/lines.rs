@@ -1,10 +1,10 @@
-//! Pure. The logical lines of a Dockerfile: continuation lines joined, comments left out, here-documents read.
+//! Pure. Splits a Dockerfile into logical lines: joins continuations, drops comments and reads here-documents.
 
 use crate::error::{Limit, ParseError};
 use crate::instruction::Heredoc;
 use crate::position::{Located, Span, number};
 
-/// One instruction as text.
+/// The text of one instruction.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Line {
     /// Without line breaks.
@@ -16,7 +16,7 @@ pub(crate) struct Line {
     pub empty_line: Option<u32>,
 }
 
-/// Reads one logical line after the other.
+/// A reader of logical lines.
 pub(crate) struct Lines<'a> {
     lines: std::str::Split<'a, char>,
     /// The number of lines read.
@@ -93,7 +93,8 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// A line without the escape character that joins it to the next one, and whether there was one. Two in a row do not join.
+    /// Strips a trailing continuation character and reports whether there was one. A doubled one does not continue the
+    /// line.
     fn without_continuation(&self, line: &'a str) -> (&'a str, bool) {
         let trimmed = line.trim_end_matches([' ', '\t']);
         match trimmed.strip_suffix(self.escape) {
@@ -102,7 +103,7 @@ impl<'a> Lines<'a> {
         }
     }
 
-    /// The contents of the here-documents that `line` begins. Its span grows by them.
+    /// Reads the here-documents that `line` opens and extends its span over them.
     pub(crate) fn heredocs(&mut self, line: &mut Line) -> Result<Vec<Heredoc>, Located<ParseError>> {
         let mut found = heredocs_of(&line.text);
         if found.len() > Limit::HEREDOCS {
@@ -133,7 +134,8 @@ impl<'a> Lines<'a> {
     }
 }
 
-/// The here-documents that a line begins, without their contents. Each is a word of its own: `<<NAME`, `<<-NAME`, `3<<"NAME"`.
+/// Finds the here-documents that a line opens, without their contents. Each must be a separate word: `<<NAME`,
+/// `<<-NAME`, `3<<"NAME"`.
 pub(crate) fn heredocs_of(line: &str) -> Vec<Heredoc> {
     let mut found = Vec::new();
     let mut rest = line;
@@ -172,7 +174,7 @@ fn heredoc_at(text: &str) -> Option<(Heredoc, &str)> {
             _ => name.push(letter),
         }
     }
-    // An open quote is part of the command, not a here-document.
+    // With an unclosed quote, this is part of the command and not a here-document.
     if name.is_empty() || quote.is_some() {
         return None;
     }
@@ -180,14 +182,14 @@ fn heredoc_at(text: &str) -> Option<(Heredoc, &str)> {
     Some((Heredoc { name, content: String::new(), expand: !quoted, strip_tabs, descriptor }, &rest[end..]))
 }
 
-/// The length of `$((1 << 2))`, which has no here-document.
+/// The length of an arithmetic expression like `$((1 << 2))`, in which `<<` is not a here-document.
 fn arithmetic_end(text: &str) -> Option<usize> {
     const LONGEST: usize = 200;
     let part = &text[..text.floor_char_boundary(LONGEST)];
     part.starts_with("$((").then(|| part.find("))").map(|end| end + 2))?
 }
 
-/// The length of the word at the start of `text`. White space in quotes does not end it.
+/// The length of the first word in `text`. Quoted whitespace does not end a word.
 fn word_end(text: &str) -> usize {
     let mut quote = None;
     let mut letters = text.char_indices();

@@ -1,10 +1,10 @@
-//! Pure. The files of a build context as text, one line of JSON for each: a client sends it, and a host makes the files of it.
-//! Directories come before what is in them.
+//! Pure. The file list of a build context, with one JSON line per file. A client sends it and a host recreates the
+//! files from it. Directories precede their contents.
 
 use serde::{Deserialize, Serialize};
 use stack_oci::{Digest, Hasher};
 
-/// The most bytes of a line.
+/// Maximum line length in bytes.
 pub const LISTED_LIMIT: usize = 64 << 10;
 
 /// A file, directory or symbolic link of a build context.
@@ -13,57 +13,52 @@ pub const LISTED_LIMIT: usize = 64 << 10;
 pub struct Listed {
     /// Its path in the context: `src/main.rs`.
     pub path: String,
-    /// Permission bits, with set-uid, set-gid and sticky.
+    /// Permission bits, including setuid, setgid and sticky.
     pub mode: u32,
-    /// Time of the last change: seconds since 1970 and nanoseconds.
+    /// The mtime, in seconds and nanoseconds since the Unix epoch.
     pub modified: (i64, u32),
-    /// Its kind.
     pub kind: ListedKind,
 }
 
-/// What is at a path of a build context.
+/// The type of an entry in a build context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ListedKind {
-    /// A directory.
     Directory,
-    /// A file.
     File {
         /// The digest of its content.
         digest: Digest,
-        /// Its size.
+        /// The size in bytes.
         bytes: u64,
     },
-    /// Another name of an earlier file of the list. Hosts read it from protocol 8.
+    /// A hard link to an earlier file in the list. Supported by hosts since protocol 8.
     HardLink {
         /// The path of that file.
         target: String,
-        /// The digest of its content, so that the link is made again with the file.
+        /// The digest of the content, so that the link is recreated whenever the file is.
         digest: Digest,
     },
     /// A symbolic link, which is never followed.
     Link {
-        /// Its target, as it is.
+        /// The link target, unresolved.
         target: String,
     },
 }
 
-/// Why a line is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ListedError {
-    /// It has another form.
-    #[error("a line of the list of files cannot be read: {0}")]
+    #[error("invalid line in the file list: {0}")]
     Form(String),
-    /// The path could lead out of the context.
-    #[error("`{0}` is not a path in a build context")]
+    /// The path could escape the context.
+    #[error("`{0}` is not a valid path in a build context")]
     Path(String),
 }
 
 impl Listed {
-    /// Reads a line.
+    /// Parses a line.
     ///
     /// # Errors
-    /// If it has another form, or its path is not one in a context.
+    /// Fails if the line is malformed or its path is not valid in a context.
     pub fn read(line: &[u8]) -> Result<Self, ListedError> {
         let listed: Self = serde_json::from_slice(line).map_err(|error| ListedError::Form(error.to_string()))?;
         let is_part = |part: &str| !matches!(part, "" | "." | "..") && !part.contains('\0');
@@ -75,27 +70,27 @@ impl Listed {
         }
     }
 
-    /// The line, with its end.
+    /// Serializes the entry, including the trailing newline.
     #[must_use]
     pub fn line(&self) -> Vec<u8> {
-        // Texts and numbers always have a JSON form.
+        // Serializing strings and numbers cannot fail.
         let mut line = serde_json::to_vec(self).unwrap_or_default();
         line.push(b'\n');
         line
     }
 }
 
-/// Computes what identifies a context: everything but the times.
+/// Computes the digest of a context, which covers everything except timestamps.
 #[derive(Clone, Default)]
 pub struct ListingDigest(Hasher);
 
 impl ListingDigest {
-    /// The next file.
+    /// Adds the next entry.
     pub fn add(&mut self, listed: &Listed) {
         self.0.update(&Listed { modified: (0, 0), ..listed.clone() }.line());
     }
 
-    /// The digest of all.
+    /// Returns the final digest.
     #[must_use]
     pub fn finish(self) -> Digest {
         self.0.finish()
@@ -112,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_read_as_they_were_written() {
+    fn lines_round_trip() {
         let link = Listed { kind: ListedKind::Link { target: "../../etc/passwd".to_owned() }, ..listed("a\n\"b/ü") };
         for one in [listed("src/main.rs"), link, Listed { kind: ListedKind::Directory, ..listed("src") }] {
             let line = one.line();
@@ -132,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn times_do_not_identify_a_context() {
+    fn timestamps_do_not_affect_the_digest() {
         let digest = |all: &[Listed]| {
             let mut digest = ListingDigest::default();
             all.iter().for_each(|one| digest.add(one));

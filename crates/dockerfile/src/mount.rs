@@ -4,53 +4,34 @@ use crate::check::boolean;
 use crate::paths::file_name;
 use crate::suggest::{meant, suggest};
 
-/// Why a `--mount` is wrong.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MountError {
-    /// There is no such type.
-    #[error("there is no mount of type `{kind}`{}", meant(.suggestion.as_ref()))]
+    #[error("unknown mount type `{kind}`{}", meant(.suggestion.as_ref()))]
     UnknownType {
-        /// What was written.
         kind: String,
         /// A similar type.
         suggestion: Option<String>,
     },
-    /// There is no such option.
-    #[error("mounts have no option `{option}`{}", meant(.suggestion.as_ref()))]
+    #[error("unknown mount option `{option}`{}", meant(.suggestion.as_ref()))]
     UnknownOption {
-        /// What was written.
         option: String,
         /// A similar option.
         suggestion: Option<String>,
     },
-    /// The option needs a value.
     #[error("the option `{option}` needs a value: `{option}=VALUE`")]
-    NoValue {
-        /// The option.
-        option: String,
-    },
-    /// The option takes other values.
-    #[error("`{option}={value}` is not possible; it takes {expected}")]
+    NoValue { option: String },
+    #[error("invalid `{option}={value}`; expected {expected}")]
     Value {
-        /// The option.
         option: String,
-        /// What was written.
         value: String,
-        /// What is possible.
+        /// Description of the valid values.
         expected: &'static str,
     },
-    /// The option belongs to other types.
     #[error("a mount of type `{kind}` has no option `{option}`")]
-    NotForType {
-        /// The type.
-        kind: &'static str,
-        /// The option.
-        option: &'static str,
-    },
-    /// A secret has no name.
-    #[error("a secret needs `id`, or `target` with its name")]
+    NotForType { kind: &'static str, option: &'static str },
+    #[error("a secret needs an `id`, or a `target` to derive it from")]
     SecretWithoutId,
-    /// The target hides the whole file system.
+    /// The mount would hide the whole file system.
     #[error("the target of a mount cannot be `/`")]
     Root,
 }
@@ -80,20 +61,20 @@ impl Kind {
     }
 }
 
-/// How steps share a cache at the same time.
+/// How concurrent steps share a cache mount.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Sharing {
-    /// All use it.
+    /// All steps use it concurrently.
     #[default]
     Shared,
-    /// Each gets a cache of its own.
+    /// Each step gets its own cache.
     Private,
-    /// One waits for the other.
+    /// Steps use it one at a time.
     Locked,
 }
 
-/// The options of a mount. What is not given is `None` or empty.
+/// The options of a mount. Omitted options are `None` or empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct MountOptions {
     pub kind: Kind,
@@ -124,7 +105,7 @@ impl MountOptions {
     }
 }
 
-/// The fields between commas. A field in quotes may have commas.
+/// Splits at commas, except inside quotes.
 fn fields(text: &str) -> Vec<String> {
     let mut fields = vec![String::new()];
     let mut quoted = false;
@@ -141,7 +122,7 @@ fn fields(text: &str) -> Vec<String> {
     fields
 }
 
-/// The option `from`, before variables are expanded. Nothing for types that do not use it.
+/// The `from` option before variable expansion. `None` for mount types that do not use it.
 pub(crate) fn source_stage(text: &str) -> Option<String> {
     let mut from = None;
     for field in fields(text) {
@@ -179,7 +160,7 @@ const OPTIONS: [&str; 19] = [
     "size",
 ];
 
-/// Reads the options. `expand` expands variables.
+/// Parses the options, using `expand` to expand variables.
 pub(crate) fn parse<E: From<MountError>>(
     text: &str,
     mut expand: impl FnMut(&str) -> Result<String, E>,
@@ -254,7 +235,7 @@ fn set(mount: &mut MountOptions, option: String, value: String) -> Result<(), Mo
         "gid" => mount.gid = Some(number(&value, 10).ok_or_else(|| wrong(option, value, "a number"))?),
         "size" => {
             mount.size =
-                Some(stack_units::size::binary(&value).map_err(|_| wrong(option, value, "bytes, such as `64m`"))?);
+                Some(stack_units::size::binary(&value).map_err(|_| wrong(option, value, "a size, such as `64m`"))?);
         }
         _ => return Err(unknown(option)),
     }
@@ -304,18 +285,18 @@ mod tests {
     }
 
     #[test]
-    fn wrong_options_have_reasons() {
+    fn invalid_options_report_a_reason() {
         for (text, expected) in [
-            ("type=cashe", "there is no mount of type `cashe`; did you mean `cache`?"),
-            ("tagret=/x", "mounts have no option `tagret`; did you mean `target`?"),
+            ("type=cashe", "unknown mount type `cashe`; did you mean `cache`?"),
+            ("tagret=/x", "unknown mount option `tagret`; did you mean `target`?"),
             ("target", "the option `target` needs a value: `target=VALUE`"),
-            ("ro=maybe", "`ro=maybe` is not possible; it takes `true` or `false`"),
-            ("type=cache,sharing=all", "`sharing=all` is not possible; it takes `shared`, `private` or `locked`"),
-            ("type=cache,mode=9", "`mode=9` is not possible; it takes an octal number"),
-            ("type=tmpfs,size=x", "`size=x` is not possible; it takes bytes, such as `64m`"),
+            ("ro=maybe", "invalid `ro=maybe`; expected `true` or `false`"),
+            ("type=cache,sharing=all", "invalid `sharing=all`; expected `shared`, `private` or `locked`"),
+            ("type=cache,mode=9", "invalid `mode=9`; expected an octal number"),
+            ("type=tmpfs,size=x", "invalid `size=x`; expected a size, such as `64m`"),
             ("type=bind,uid=1", "a mount of type `bind` has no option `uid`"),
             ("type=bind,required", "a mount of type `bind` has no option `required`"),
-            ("type=secret", "a secret needs `id`, or `target` with its name"),
+            ("type=secret", "a secret needs an `id`, or a `target` to derive it from"),
             ("type=secret,id=a,from=b", "a mount of type `secret` has no option `from`"),
         ] {
             assert_eq!(read(text).unwrap_err().to_string(), expected, "{text}");

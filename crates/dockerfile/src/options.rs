@@ -1,4 +1,4 @@
-//! Pure. What a build is asked for, beside its Dockerfile.
+//! Pure. Build options other than the Dockerfile.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,10 +11,10 @@ use crate::image::ImageConfiguration;
 use crate::instruction::Network;
 use crate::position::Span;
 
-/// What a build is asked for.
+/// Build options.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The stage to build, by name or number. Otherwise the last.
+    /// The stage to build, by name or number. Defaults to the last one.
     pub target: Option<String>,
     /// Build arguments.
     pub arguments: BTreeMap<String, String>,
@@ -22,7 +22,7 @@ pub struct Options {
     pub contexts: BTreeMap<String, NamedContext>,
     /// The platform of the host.
     pub build_platform: Platform,
-    /// The platforms of the result. Otherwise that of the host.
+    /// The target platforms. Defaults to the host's.
     pub platforms: Vec<Platform>,
     /// Labels of the image.
     pub labels: BTreeMap<String, String>,
@@ -30,22 +30,22 @@ pub struct Options {
     pub no_cache: NoCache,
     /// The network of `RUN` without `--network`.
     pub network: Network,
-    /// Entries of `/etc/hosts`: names and addresses.
+    /// `/etc/hosts` entries, as names and addresses.
     pub hosts: Vec<(String, String)>,
-    /// Limits of processes, by name: `nofile`.
+    /// Process resource limits by name, such as `nofile`.
     pub ulimits: BTreeMap<String, Ulimit>,
     /// The size of `/dev/shm` in bytes.
     pub shm_size: Option<u64>,
-    /// The `.dockerignore` file of the main context. Only a check uses it.
+    /// The `.dockerignore` file of the main context. Used only by a check.
     pub ignore: Option<Ignore>,
     /// Replaces the options in `# check=` and in the build argument `BUILDKIT_DOCKERFILE_CHECK`.
     pub checks: Option<Checks>,
-    /// Checks all stages, and not only those that the target needs.
+    /// Check all stages, not only those that the target needs.
     pub all_stages: bool,
 }
 
 impl Options {
-    /// A build for the host, without further options.
+    /// Default options for building for the host platform.
     #[must_use]
     pub fn new(build_platform: Platform) -> Self {
         Self {
@@ -70,12 +70,10 @@ impl Options {
 /// Steps that run without the cache.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum NoCache {
-    /// None.
     #[default]
     Never,
-    /// All.
     Always,
-    /// Those of some stages, by name.
+    /// The steps of the named stages.
     Stages(BTreeSet<String>),
 }
 
@@ -84,16 +82,15 @@ pub enum NoCache {
 pub enum NamedContext {
     /// `docker-image://`: an image.
     Image(String),
-    /// Files, which the executor has under the name of the context.
+    /// Files that the executor provides under the context's name.
     Files,
 }
 
 /// An image that a build needs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImageRequest {
-    /// The full name: `docker.io/library/alpine:3`.
+    /// The fully qualified name: `docker.io/library/alpine:3`.
     pub reference: String,
-    /// The platform.
     pub platform: Platform,
 }
 
@@ -119,22 +116,20 @@ impl PartialOrd for ImageRequest {
 /// An image whose configuration a plan needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MissingImage {
-    /// The image.
     pub request: ImageRequest,
     /// The first instruction that needs it.
     pub span: Span,
-    /// A stage with a similar name. If there is no such image, this stage was probably meant.
+    /// A stage with a similar name, to suggest if the image does not exist.
     pub similar_stage: Option<String>,
 }
 
-/// What a registry has for an [`ImageRequest`].
+/// The resolved form of an [`ImageRequest`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseImage {
     /// The digest of the manifest or index. Without it, the name alone identifies the image.
     pub digest: Option<Digest>,
-    /// Its configuration.
     pub configuration: ImageConfiguration,
 }
 
-/// The images that are known so far.
+/// The images resolved so far.
 pub type Images = BTreeMap<ImageRequest, BaseImage>;

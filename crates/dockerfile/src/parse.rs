@@ -1,4 +1,4 @@
-//! Pure. The text of a Dockerfile to its stages and instructions.
+//! Pure. Parses a Dockerfile into stages and instructions.
 
 use crate::check::{Rule, Warning};
 use crate::directive::{Directives, directives};
@@ -32,10 +32,9 @@ const KEYWORDS: [&str; 18] = [
     "WORKDIR",
 ];
 
-/// A Dockerfile.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Dockerfile {
-    /// The text, for messages.
+    /// The source text, for diagnostics.
     pub(crate) source: Source,
     /// The directives at its start.
     pub directives: Directives,
@@ -43,15 +42,15 @@ pub struct Dockerfile {
     pub arguments: Vec<Instruction>,
     /// The stages, at least one.
     pub stages: Vec<Stage>,
-    /// Findings of checks of the text. The graph has the others.
+    /// Warnings from syntax checks. The others are in the graph.
     pub(crate) warnings: Vec<Warning>,
 }
 
 impl Dockerfile {
-    /// Reads a Dockerfile.
+    /// Parses a Dockerfile.
     ///
     /// # Errors
-    /// If it is not valid, with the position.
+    /// Returns the first error with its position.
     pub fn parse(bytes: &[u8]) -> Result<Self, Located<ParseError>> {
         if bytes.len() > Limit::FILE {
             return Err(whole(ParseError::TooLarge { bytes: bytes.len() }));
@@ -68,7 +67,7 @@ impl Dockerfile {
             }
             if let Some(empty) = line.empty_line {
                 let span = Span { line: empty, last_line: empty, column: 1, length: 1 };
-                let message = format!("Empty line within the instruction of line {}", line.span.line);
+                let message = format!("Empty line within the instruction on line {}", line.span.line);
                 warnings.push(Warning { span, rule: Rule::NoEmptyContinuation, message });
             }
             let documents = if has_heredocs(&line.text) { lines.heredocs(&mut line)? } else { Vec::new() };
@@ -111,7 +110,7 @@ impl Dockerfile {
         &self.source.text
     }
 
-    /// The names of the stages that have one.
+    /// The names of all named stages.
     pub fn stage_names(&self) -> impl Iterator<Item = &str> {
         self.stages.iter().filter_map(|stage| stage.name.as_deref())
     }
@@ -121,7 +120,7 @@ fn whole(error: ParseError) -> Located<ParseError> {
     Located { span: Span::default(), error }
 }
 
-/// An error and the word that it is about.
+/// An error and the word it refers to.
 pub(crate) struct Fault {
     pub word: String,
     pub error: ParseError,
@@ -219,7 +218,7 @@ fn instruction(line: Line, documents: Vec<Heredoc>, escape: char) -> Result<Inst
     Ok(Instruction { span: line.span, keyword, source: line.text.trim().to_owned(), comments: line.comments, command })
 }
 
-/// Reads the instruction after `ONBUILD`, as the configuration of an image has it.
+/// Parses an `ONBUILD` trigger as stored in an image configuration.
 pub(crate) fn trigger(text: &str) -> Result<Instruction, ParseError> {
     let mut lines = Lines::new(text, '\\', 0);
     let Some(mut line) = lines.next_line() else { return Err(ParseError::NoInstructions) };
@@ -347,7 +346,7 @@ fn device(value: String) -> Result<Device, ParseError> {
             "required=false" => device.required = false,
             name if !name.is_empty() && device.name.is_empty() => name.clone_into(&mut device.name),
             _ => {
-                let expected = "the name of a device, and perhaps `,required`";
+                let expected = "a device name, optionally followed by `,required`";
                 return Err(ParseError::FlagValue { flag: "device".to_owned(), value, expected });
             }
         }

@@ -1,8 +1,8 @@
-//! Pure. Paths of images and contexts, which always have `/` between their parts.
+//! Pure. Paths in images and contexts, which always use `/` as the separator.
 
 pub(crate) use stack_units::path::clean;
 
-/// An absolute path. A relative one begins at `directory`.
+/// Resolves a path against `directory`.
 pub(crate) fn absolute(directory: &str, path: &str) -> String {
     if path.starts_with('/') { clean(path) } else { clean(&format!("/{directory}/{path}")) }
 }

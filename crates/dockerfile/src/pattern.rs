@@ -28,7 +28,7 @@ fn parts(pattern: &str, escape: char) -> Vec<Part> {
     found
 }
 
-/// A regular expression takes linear time for every pattern.
+/// Compiles to a regular expression, which matches in linear time for any pattern.
 fn compile(parts: &[Part], longest: bool, at_start: bool) -> Result<Regex, ExpandError> {
     let mut text = String::from(if at_start { "(?s)^" } else { "(?s)" });
     for part in parts {
@@ -41,15 +41,15 @@ fn compile(parts: &[Part], longest: bool, at_start: bool) -> Result<Regex, Expan
     Regex::new(&text).map_err(|_| ExpandError::Pattern)
 }
 
-/// The value without the start that matches.
+/// Removes the matching prefix.
 pub(crate) fn without_prefix(value: &str, pattern: &str, escape: char, longest: bool) -> Result<String, ExpandError> {
     let regex = compile(&parts(pattern, escape), longest, true)?;
     Ok(regex.find(value).map_or(value, |found| &value[found.end()..]).to_owned())
 }
 
-/// The value without the end that matches.
+/// Removes the matching suffix.
 pub(crate) fn without_suffix(value: &str, pattern: &str, escape: char, longest: bool) -> Result<String, ExpandError> {
-    // The end of a text is the start of the reversed one.
+    // Match a suffix as a prefix of the reversed string.
     let mut parts = parts(pattern, escape);
     parts.reverse();
     let reversed: String = value.chars().rev().collect();
@@ -57,7 +57,7 @@ pub(crate) fn without_suffix(value: &str, pattern: &str, escape: char, longest: 
     Ok(regex.find(&reversed).map_or(value, |found| &value[..value.len() - found.end()]).to_owned())
 }
 
-/// The value with other text in place of the first match, or of all.
+/// Replaces the first match, or all matches.
 pub(crate) fn replace(
     value: &str,
     pattern: &str,

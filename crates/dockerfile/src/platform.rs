@@ -1,25 +1,23 @@
-//! Pure. Platforms as people write them: `linux/arm64`, `amd64`, `linux/arm/v7`.
+//! Pure. Parses user-supplied platforms: `linux/arm64`, `amd64`, `linux/arm/v7`.
 
 use stack_oci::Platform;
 
-/// The architectures that are a platform without an operating system before them.
+/// Architectures that are accepted as a platform without an OS prefix.
 const ARCHITECTURES: [&str; 14] = [
     "386", "amd64", "arm", "arm64", "loong64", "mips", "mips64", "mips64le", "mipsle", "ppc64", "ppc64le", "riscv64",
     "s390x", "wasm",
 ];
 
-/// Why a text is no platform.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is no platform; one is `linux/amd64`, `linux/arm64` or `linux/arm/v7`")]
+#[error("`{text}` is not a valid platform; use a form like `linux/amd64`, `linux/arm64` or `linux/arm/v7`")]
 pub struct ParsePlatformError {
-    /// What was given.
     pub text: String,
 }
 
-/// Reads a platform. What is left out comes from `default`.
+/// Parses a platform. Omitted parts are taken from `default`.
 ///
 /// # Errors
-/// If it has too many parts or other characters.
+/// Fails if it has too many parts or invalid characters.
 pub fn parse_platform(text: &str, default: &Platform) -> Result<Platform, ParsePlatformError> {
     let error = || ParsePlatformError { text: text.chars().take(100).collect() };
     let lower = text.trim().to_lowercase();
@@ -49,7 +47,7 @@ pub fn parse_platform(text: &str, default: &Platform) -> Result<Platform, ParseP
     }))
 }
 
-/// The usual names of architectures, without a variant that is the default.
+/// Normalizes architecture aliases and drops a default variant.
 #[must_use]
 pub(crate) fn normal(mut platform: Platform) -> Platform {
     let (architecture, implied) = match platform.architecture.as_str() {
@@ -76,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn platforms_have_one_name() {
+    fn platform_aliases_are_normalized() {
         let host = Platform { os: "linux".into(), architecture: "amd64".into(), variant: None };
         for (text, expected) in [
             ("linux/amd64", "linux/amd64"),

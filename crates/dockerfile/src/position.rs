@@ -1,29 +1,29 @@
-//! Pure. Positions in a Dockerfile, and messages that show them.
+//! Pure. Source positions in a Dockerfile, and diagnostics that show them.
 
 use std::fmt::{self, Write as _};
 
 use serde::{Deserialize, Serialize};
 
-/// The most characters of a line that a message shows.
+/// Maximum number of characters shown per line.
 const SHOWN: usize = 160;
-/// The most lines of an instruction that a message shows.
+/// Maximum number of lines shown per instruction.
 const SHOWN_LINES: usize = 4;
 
-/// A part of a Dockerfile.
+/// A range in a Dockerfile.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Span {
-    /// The first line, from 1. 0 stands for no line.
+    /// The first line, starting at 1. 0 means no line.
     pub line: u32,
     /// The last line.
     pub last_line: u32,
-    /// The first character on the first line, from 1.
+    /// The start column on the first line, starting at 1.
     pub column: u32,
     /// The number of characters on the first line.
     pub length: u32,
 }
 
 impl Span {
-    /// The first place on these lines that contains `word`, or the whole span.
+    /// Narrows the span to the first occurrence of `word`, if there is one.
     pub(crate) fn narrow(self, source: &Source, word: &str) -> Self {
         let word = word.split('\n').next().unwrap_or_default();
         if word.is_empty() || self.line == 0 {
@@ -45,10 +45,10 @@ impl Span {
     }
 }
 
-/// The most bytes of an instruction in which a word is searched.
+/// Maximum number of bytes of an instruction to search for a word.
 const SEARCHED: usize = 16 << 10;
 
-/// The text of a Dockerfile, with the starts of its lines.
+/// The text of a Dockerfile, with the offset of each line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Source {
     pub text: String,
@@ -68,17 +68,15 @@ impl Source {
     }
 }
 
-/// A count of lines or characters. The size limit keeps it far below the maximum.
+/// Converts a line or character count. The file size limit rules out overflow.
 pub(crate) fn number(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// An error with its position. Errors of a whole build are at line 0.
+/// An error with its position. Errors that concern the whole build have line 0.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Located<E> {
-    /// The position.
     pub span: Span,
-    /// The error.
     pub error: E,
 }
 
@@ -98,10 +96,10 @@ impl<E: std::error::Error> std::error::Error for Located<E> {
 }
 
 impl<E: fmt::Display> Located<E> {
-    /// The message with the underlined text, in several lines. `text` is [`crate::Dockerfile::text`] or [`crate::decode`].
+    /// Renders the error with the source lines underlined. `text` is [`crate::Dockerfile::text`] or [`crate::decode`].
     ///
     /// ```text
-    /// error: there is no instruction `RUNN`; did you mean `RUN`?
+    /// error: unknown instruction `RUNN`; did you mean `RUN`?
     ///  --> Dockerfile:2:1
     ///   |
     /// 2 | RUNN make
@@ -113,7 +111,7 @@ impl<E: fmt::Display> Located<E> {
     }
 }
 
-/// A message with the underlined text. A span without a line belongs to the whole file.
+/// Renders a message with the source underlined. A span without a line refers to the whole file.
 pub(crate) fn render(kind: &str, message: &str, span: Span, file: &str, text: &str) -> String {
     let mut shown = format!("{kind}: {}\n", printable(message));
     let margin = span.last_line.to_string().len();
@@ -127,7 +125,7 @@ pub(crate) fn render(kind: &str, message: &str, span: Span, file: &str, text: &s
     let lines = text.split('\n').enumerate().skip(span.line.saturating_sub(1) as usize).take(count);
     for (index, line) in lines {
         let first = index + 1 == span.line as usize;
-        // A long line is shown from just before the marked text.
+        // Show a long line starting just before the underlined text.
         let skipped = if first { (span.column as usize).saturating_sub(SHOWN / 2) } else { 0 };
         let part: String = line.chars().skip(skipped).take(SHOWN).collect();
         let _ = writeln!(shown, "{:>margin$} | {}", index + 1, printable(&part));
@@ -140,7 +138,7 @@ pub(crate) fn render(kind: &str, message: &str, span: Span, file: &str, text: &s
     shown
 }
 
-/// Control characters could change the terminal. Each becomes one space, so marks stay below their text.
+/// Replaces each control character with one space, which protects the terminal and keeps the underline aligned.
 fn printable(text: &str) -> String {
     text.chars().map(|letter| if letter.is_control() { ' ' } else { letter }).collect()
 }
@@ -150,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn marks_stand_below_their_text() {
+    fn underline_is_aligned_with_its_text() {
         let text = "FROM a\n\tRUN b \\\n  --x=1 c\n";
         let span = Span { line: 2, last_line: 3, column: 2, length: 6 };
         assert_eq!(

@@ -1,6 +1,6 @@
-//! Pure. The known name that a misspelt one probably means.
+//! Pure. Spelling suggestions for names.
 
-/// The closest of the names, if it is close.
+/// The closest known name, if it is close enough.
 pub(crate) fn suggest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) -> Option<String> {
     let name: Vec<char> = name.to_lowercase().chars().take(64).collect();
     let most = match name.len() {
@@ -23,7 +23,7 @@ pub(crate) fn suggest<'a>(name: &str, known: impl IntoIterator<Item = &'a str>) 
     best.map(|(_, candidate)| candidate.to_owned())
 }
 
-/// `; did you mean …?`, or nothing.
+/// `; did you mean …?`, or an empty string.
 pub(crate) fn meant(suggestion: Option<&String>) -> String {
     suggestion.map(|name| format!("; did you mean `{name}`?")).unwrap_or_default()
 }

@@ -1,8 +1,9 @@
-//! Pure. The bytes of a file as text. Editors and shells on Windows write UTF-16, byte order marks and other line ends.
+//! Pure. Decodes a file as text. Windows editors and shells may write UTF-16, byte order marks and different line
+//! endings.
 
-/// The text of a Dockerfile or `.dockerignore`: without a byte order mark, and with `\n` after each line.
+/// Decodes a Dockerfile or `.dockerignore`, removing the byte order mark and ending each line with `\n`.
 ///
-/// Bytes that are no text become `U+FFFD`. The parser accepts these in comments only.
+/// Invalid bytes become `U+FFFD`, which the parser accepts only in comments.
 #[must_use]
 pub fn decode(bytes: &[u8]) -> String {
     let text = match bytes {
@@ -31,7 +32,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_all_editors_are_the_same_text() {
+    fn all_encodings_decode_to_the_same_text() {
         let text = "FROM a\nRUN ä\n";
         let windows = text.replace('\n', "\r\n");
         let wide = |bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {

@@ -12,7 +12,7 @@ pub(crate) fn split_keyword(line: &str) -> (&str, &str) {
     line.split_once(char::is_whitespace).map_or((line, ""), |(keyword, rest)| (keyword, rest.trim_start()))
 }
 
-/// The flags at the start of the arguments, without quotes, and the rest.
+/// Splits the arguments into leading flags, with quotes removed, and the rest.
 pub(crate) fn split_flags(arguments: &str) -> (Vec<String>, &str) {
     let mut flags = Vec::new();
     let mut rest = arguments.trim_start();
@@ -45,7 +45,7 @@ pub(crate) fn split_flags(arguments: &str) -> (Vec<String>, &str) {
 /// The flags of one instruction.
 pub(crate) struct Flags {
     instruction: &'static str,
-    /// Names and values that are not taken yet.
+    /// Flags that have not been consumed yet.
     left: Vec<(String, Option<String>)>,
     known: &'static [&'static str],
 }
@@ -108,7 +108,7 @@ impl Flags {
     }
 }
 
-/// The strings of a JSON array. Nothing if the text is no array, so it is a command for the shell.
+/// Parses a JSON array of strings. `None` if the input is not an array, in which case it is a shell command.
 pub(crate) fn array(text: &str) -> Result<Option<Vec<String>>, ParseError> {
     let text = text.trim();
     if !text.starts_with('[') {
@@ -128,12 +128,12 @@ pub(crate) fn array(text: &str) -> Result<Option<Vec<String>>, ParseError> {
     strings.collect::<Option<Vec<String>>>().map(Some).ok_or(ParseError::NotStrings)
 }
 
-/// A JSON array, or words between white space.
+/// Parses a JSON array or whitespace-separated words.
 pub(crate) fn list(text: &str) -> Result<Vec<String>, ParseError> {
     Ok(array(text)?.unwrap_or_else(|| text.split_whitespace().map(str::to_owned).collect()))
 }
 
-/// Words with their quotes. White space in quotes does not end a word.
+/// Splits into words, keeping their quotes. Quoted whitespace does not end a word.
 pub(crate) fn quoted_words(text: &str, escape: char) -> Vec<String> {
     let mut words = Vec::new();
     let mut word = String::new();
@@ -152,7 +152,7 @@ pub(crate) fn quoted_words(text: &str, escape: char) -> Vec<String> {
             _ => {}
         }
         if letter == escape && quote != Some('\'') {
-            // At the end of a line it means nothing.
+            // A trailing escape character is ignored.
             if let Some(escaped) = letters.next() {
                 word.push(letter);
                 word.push(escaped);
@@ -167,7 +167,7 @@ pub(crate) fn quoted_words(text: &str, escape: char) -> Vec<String> {
     words
 }
 
-/// `NAME=VALUE …`, or the old form `NAME VALUE` with one value for the rest of the line.
+/// Parses `NAME=VALUE …`, or the legacy form `NAME VALUE`, where the rest of the line is the value.
 pub(crate) fn pairs(text: &str, escape: char, form: &'static str) -> Result<Vec<Pair>, ParseError> {
     let words = quoted_words(text, escape);
     let Some(first) = words.first() else { return Err(ParseError::Form { form, comment: false }) };

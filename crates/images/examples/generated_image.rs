@@ -1,7 +1,7 @@
-//! Makes an image for benchmarks, the same each time: `generated_image DIRECTORY [LAYERS FILES MEGABYTES]`.
+//! Generates a deterministic image for benchmarks: `generated_image DIRECTORY [LAYERS FILES MEGABYTES]`.
 //!
-//! It writes the files `layer1.tar.gz` and so on, `config.json` and `manifest.json`, and prints each name with its digest. Most files
-//! are small and a few are large, and a third of the bytes remains after compression, as with images of programs.
+//! Writes `layer1.tar.gz` and so on, `config.json` and `manifest.json`, and prints each name with its digest. Most
+//! files are small, a few are large, and the data compresses to about a third, like a typical application image.
 #![allow(clippy::print_stdout, reason = "its output is read by a script")]
 
 use std::fs::{self, File};
@@ -16,7 +16,7 @@ const WORDS: [&str; 16] = [
     "if ", "length", ", ",
 ];
 
-/// Numbers without any order, the same for the same seed.
+/// Seeded pseudo-random number generator.
 struct Numbers(u64);
 
 impl Numbers {
@@ -28,7 +28,7 @@ impl Numbers {
     }
 }
 
-/// Hashes what is written through it.
+/// A writer that hashes the data passing through it.
 struct Hashing<W> {
     writer: W,
     hasher: Hasher,
@@ -57,7 +57,7 @@ impl<W: Write> Write for Hashing<W> {
 fn content(numbers: &mut Numbers, size: usize) -> Vec<u8> {
     let mut content = Vec::with_capacity(size + 256);
     while content.len() < size {
-        // Machine code compresses badly, and text well.
+        // Mix poorly compressible data (like machine code) with compressible text.
         if numbers.next().is_multiple_of(4) {
             for _ in 0..16 {
                 content.extend_from_slice(&numbers.next().to_le_bytes());
@@ -79,7 +79,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let (layers, files, megabytes) = (number(8)?, number(17_000)?, number(867)?);
     fs::create_dir_all(&directory)?;
     let mut numbers = Numbers(42);
-    // Sizes between a hundred bytes and some megabytes, with as many files in each order of magnitude as in the next.
+    // Log-uniform sizes between 100 bytes and a few megabytes.
     let mut sizes: Vec<u64> = (0..files).map(|_| 100 << (numbers.next() % 15)).collect();
     let sum: u64 = sizes.iter().sum();
     for size in &mut sizes {

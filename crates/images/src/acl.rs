@@ -1,14 +1,15 @@
-//! Pure. Access control lists: the kernel's attribute (`linux/posix_acl_xattr.h`) and the text of GNU tar (acl(5)).
+//! Pure. Converts POSIX ACLs between the kernel's xattr format (`linux/posix_acl_xattr.h`) and GNU tar's text format
+//! (acl(5)).
 
-/// The first bytes of the attribute.
+/// Format version at the start of the xattr.
 const VERSION: u32 = 2;
-/// The records of GNU tar, and their attributes.
+/// GNU tar's PAX keys and the corresponding xattr names.
 pub(super) const KEYS: [(&str, &str); 2] =
     [("SCHILY.acl.access", "system.posix_acl_access"), ("SCHILY.acl.default", "system.posix_acl_default")];
-/// The number in entries without one.
+/// The id stored in entries that have no user or group id.
 const NO_ID: u32 = u32::MAX;
 
-/// Tags of entries, in the order of the attribute: the word in a text, and whether the entry has a number.
+/// Entry tags in xattr order, each with its keyword in the text format and whether the entry has an id.
 const TAGS: [(u16, &str, bool); 6] = [
     (0x01, "user", false),
     (0x02, "user", true),
@@ -18,7 +19,7 @@ const TAGS: [(u16, &str, bool); 6] = [
     (0x20, "other", false),
 ];
 
-/// The text of an attribute, one entry per line. None: it is malformed.
+/// Formats an ACL xattr as text, one entry per line. Returns `None` if it is malformed.
 pub(super) fn to_text(value: &[u8]) -> Option<String> {
     let (version, entries) = value.split_first_chunk::<4>()?;
     if u32::from_le_bytes(*version) != VERSION || entries.len() % 8 != 0 {
@@ -37,8 +38,8 @@ pub(super) fn to_text(value: &[u8]) -> Option<String> {
     Some(text)
 }
 
-/// The attribute of a text. An entry whose user has a name and no number is left out: the name may be another user's here.
-/// None: the text is malformed, or nothing is left.
+/// Parses ACL text into an xattr. Entries with a user name but no numeric id are skipped, because the name may map to a
+/// different user on this host. Returns `None` if the text is malformed or no entries remain.
 pub(super) fn from_text(text: &[u8]) -> Option<Vec<u8>> {
     let text = std::str::from_utf8(text).ok()?;
     let mut entries = Vec::new();
@@ -52,7 +53,7 @@ pub(super) fn from_text(text: &[u8]) -> Option<Vec<u8>> {
             TAGS.iter().find(|(_, known, has_id)| known.starts_with(word) && *has_id != name.is_empty())?;
         let id = match has_id {
             false => NO_ID,
-            // A fourth field has the number of a name.
+            // An optional fourth field holds the numeric id for the name.
             true => match rest.first().unwrap_or(name).parse() {
                 Ok(id) => id,
                 Err(_) => continue,
@@ -77,17 +78,17 @@ mod tests {
     const TEXT: &str = "user::rw-\nuser:1000:r--\ngroup::r-x\ngroup:50:---\nmask::r-x\nother::---\n";
 
     #[test]
-    fn a_text_and_its_attribute_are_the_same() {
+    fn text_and_xattr_round_trip() {
         let value = from_text(TEXT.as_bytes()).expect("an attribute");
         assert_eq!(value.len(), 4 + 6 * 8);
         assert_eq!(to_text(&value).as_deref(), Some(TEXT));
-        // The forms of other writers.
+        // Variants produced by other tar implementations.
         let others = "other::---,u::rw-,user:lisa:r--:1000,group::r-x,group:50:---,mask::r-x # effective";
         assert_eq!(from_text(others.as_bytes()), Some(value));
     }
 
     #[test]
-    fn names_without_a_number_and_malformed_values_are_left_out() {
+    fn names_without_an_id_and_malformed_values_are_skipped() {
         assert_eq!(from_text(b"user:lisa:r--"), None);
         assert_eq!(from_text(b"nobody"), None);
         assert_eq!((to_text(b""), to_text(&[2, 0, 0, 0, 1]), to_text(&[1, 0, 0, 0])), (None, None, None));

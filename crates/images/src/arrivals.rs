@@ -1,6 +1,6 @@
-//! Blobs that are being received. Other hosts of the cluster read them while they still come.
+//! In-flight blob downloads. Other hosts in the cluster can stream a blob while it is still downloading.
 //!
-//! The last byte is sent only after the digest was verified. So no host passes on wrong content as a whole.
+//! The last byte is sent only after the digest is verified, so a host never serves a complete corrupt blob.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -15,32 +15,32 @@ use tokio::sync::watch;
 
 use crate::content::BlobStore;
 
-/// The number of bytes that are read at once.
+/// Read chunk size in bytes.
 const PIECE: u64 = 256 << 10;
 
-/// The part of a blob that is here.
+/// Download progress of a blob.
 #[derive(Debug, Clone, Default)]
 struct Received {
-    /// `None`: nothing came yet.
+    /// `None` until the download starts.
     file: Option<Arc<File>>,
     bytes: u64,
-    /// It is verified and in the store.
+    /// The blob is verified and in the store.
     whole: bool,
 }
 
 struct Entry {
-    /// The images whose pulls wait for it, each as often as it does.
+    /// The images whose pulls are waiting for this blob, with one entry per pull.
     images: Vec<Digest>,
     received: watch::Sender<Received>,
 }
 
 type Entries = HashMap<Digest, Entry>;
 
-/// All blobs that are being received. Clones are the same list.
+/// All in-flight blob downloads. Clones share the same state.
 #[derive(Clone, Default)]
 pub(crate) struct Arrivals(Arc<Mutex<Entries>>);
 
-/// A blob that is being received, until this is dropped.
+/// Keeps a blob registered as in flight until dropped.
 pub(crate) struct Arrival {
     entries: Arrivals,
     image: Digest,
@@ -49,11 +49,11 @@ pub(crate) struct Arrival {
 
 impl Arrivals {
     fn lock(&self) -> MutexGuard<'_, Entries> {
-        // A panic elsewhere cannot leave this map half changed.
+        // Ignore poisoning: a panic cannot leave the map inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A pull of an image waits for a blob from now on.
+    /// Registers that a pull of `image` is waiting for `blob`.
     pub fn begin(&self, image: &Digest, blob: &Digest) -> Arrival {
         let mut entries = self.lock();
         let entry = entries
@@ -69,7 +69,7 @@ impl Arrivals {
         Some(entry.received.subscribe())
     }
 
-    /// The blob from a position on, as it comes. The stream fails if it is not received as a whole.
+    /// Streams the blob from an offset as it downloads. The stream fails if the download does not complete.
     pub fn read(
         &self,
         blobs: &BlobStore,
@@ -86,17 +86,17 @@ impl Arrivals {
 }
 
 impl Arrival {
-    /// A new attempt begins, with an empty file.
+    /// Starts a new attempt with an empty file.
     pub fn restart(&self, file: File) {
         self.change(|received| *received = Received { file: Some(Arc::new(file)), bytes: 0, whole: false });
     }
 
-    /// The file has so many bytes now.
+    /// Publishes the current file size.
     pub fn received(&self, bytes: u64) {
         self.change(|received| received.bytes = bytes);
     }
 
-    /// The blob is in the store. It stays in this list until the image has a record.
+    /// Marks the blob as stored. It stays registered until the image has a record.
     pub fn complete(&self) {
         self.change(|received| received.whole = true);
     }
@@ -121,7 +121,7 @@ impl Drop for Arrival {
     }
 }
 
-/// One reader of a blob that is being received.
+/// A reader of an in-flight blob.
 struct Reader {
     received: watch::Receiver<Received>,
     blobs: BlobStore,
@@ -131,7 +131,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// The next piece; an empty one at the end.
+    /// Returns the next chunk, or an empty one at EOF.
     async fn next(&mut self) -> io::Result<Bytes> {
         loop {
             let Received { file, bytes, whole } = self.received.borrow_and_update().clone();
@@ -141,16 +141,16 @@ impl Reader {
             if let (Some(had), Some(now)) = (&self.file, &file)
                 && !Arc::ptr_eq(had, now)
             {
-                return Err(io::Error::other("the transfer began again"));
+                return Err(io::Error::other("the transfer restarted"));
             }
             self.file = self.file.take().or(file);
-            // The last byte is held back until the whole is verified.
+            // Hold back the last byte until the blob is verified.
             let sendable = bytes.saturating_sub(1);
             if let Some(file) = self.file.clone().filter(|_| self.at < sendable) {
                 return self.piece(file, sendable - self.at).await;
             }
             if self.received.changed().await.is_err() {
-                // The pulls that waited for it have ended. It is in the store if it came as a whole.
+                // All pulls waiting for the blob have ended. If the download completed, the blob is in the store.
                 return self.rest().await;
             }
         }
@@ -184,7 +184,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_blob_is_read_while_it_comes_and_its_last_byte_after_it_was_verified() {
+    async fn blob_streams_during_download_and_last_byte_waits_for_verification() {
         let root = tempfile::tempdir().unwrap();
         let store = BlobStore::open(root.path()).unwrap();
         let arrivals = Arrivals::default();
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_transfer_that_fails_or_begins_again_ends_the_stream_with_an_error() {
+    async fn failed_or_restarted_transfer_fails_the_stream() {
         let root = tempfile::tempdir().unwrap();
         let store = BlobStore::open(root.path()).unwrap();
         let arrivals = Arrivals::default();

@@ -1,6 +1,8 @@
-//! Images of several platforms with their attestations: an index for a registry or an archive. The host keeps only the images.
+//! Multi-platform images with attestations, assembled into an index for a registry or an archive. The host stores only
+//! the images.
 //!
-//! An attestation is a manifest whose layers are in-toto statements. Its platform is `unknown/unknown`, so that no host runs it.
+//! An attestation is a manifest whose layers are in-toto statements. Its platform is `unknown/unknown`, so no host runs
+//! it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Read as _, Write};
@@ -20,30 +22,27 @@ use super::step_format::Annotated;
 use super::store::{GetError, ImageStore};
 use crate::content::Lease;
 
-/// The media type of a statement.
 const STATEMENT: &str = "application/vnd.in-toto+json";
 
-/// A statement about an image.
+/// An in-toto statement about an image.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Statement {
-    /// The URI of its kind.
+    /// The URI of the predicate type.
     pub predicate_type: String,
-    /// The whole document.
+    /// The serialized statement.
     pub text: Vec<u8>,
 }
 
-/// An image of a bundle.
+/// One image in a bundle.
 #[derive(Debug, Clone)]
 pub struct Bundled {
-    /// Its platform.
     pub platform: Platform,
-    /// The digest of its manifest.
+    /// The manifest digest.
     pub image: Digest,
-    /// The statements about it.
     pub statements: Vec<Statement>,
 }
 
-/// Images with an index.
+/// A set of images and their index.
 pub struct Bundle {
     store: ImageStore,
     /// The digest of the index.
@@ -53,7 +52,7 @@ pub struct Bundle {
     lease: Lease,
 }
 
-/// A manifest and the blobs that it names.
+/// A manifest and the blobs it references.
 struct Part {
     digest: Digest,
     media_type: String,
@@ -67,18 +66,18 @@ fn malformed(digest: &Digest) -> impl FnOnce(serde_json::Error) -> CommitError {
 }
 
 impl ImageStore {
-    /// Makes the index of some images. Blocking.
+    /// Builds an index of `images`. Blocking.
     ///
     /// # Errors
-    /// If an image is missing or damaged, or the disk refuses.
+    /// Fails if an image is missing or corrupt, or on an I/O error.
     pub fn bundle(&self, images: &[Bundled]) -> Result<Bundle, CommitError> {
         self.annotated_bundle(images, &BTreeMap::new())
     }
 
-    /// The same with annotations of the index. Blocking.
+    /// Like `bundle`, but adds annotations to the index. Blocking.
     ///
     /// # Errors
-    /// If an image is missing or damaged, or the disk refuses.
+    /// Fails if an image is missing or corrupt, or on an I/O error.
     pub fn annotated_bundle(
         &self,
         images: &[Bundled],
@@ -101,7 +100,7 @@ impl ImageStore {
                 attestations.push((descriptor(&part, Some(platform), Some(notes)), part));
             }
         }
-        // After all images, as clients expect it.
+        // Clients expect attestations to come after all images.
         for (descriptor, part) in attestations {
             descriptors.push(descriptor);
             manifests.push(part);
@@ -163,22 +162,22 @@ fn descriptor(part: &Part, platform: Option<Platform>, annotations: Option<BTree
 }
 
 impl Bundle {
-    /// The documents with their digests, the index last. As long as the bundle is there, the host keeps the manifests with their
-    /// content. The index is not stored.
+    /// The documents with their digests, index last. The manifests and their content are leased while the bundle
+    /// exists. The index is not stored.
     pub fn documents(&self) -> impl Iterator<Item = (&Digest, &[u8])> {
         let manifests = self.manifests.iter().map(|part| (&part.digest, part.text.as_slice()));
         manifests.chain([(&self.digest, self.index.as_slice())])
     }
 
-    /// The manifests and all blobs that they name.
+    /// The manifests and all blobs they reference.
     pub fn blobs(&self) -> impl Iterator<Item = &Digest> {
         self.manifests.iter().flat_map(|part| part.blobs.iter().chain([&part.digest]))
     }
 
-    /// Pushes all images, and then the index under the name.
+    /// Pushes all images, then pushes the index as `name`.
     ///
     /// # Errors
-    /// If the registry does not take them.
+    /// Fails if the registry rejects them.
     pub async fn push(&self, name: &Reference, credentials: Option<&Credentials>) -> Result<(), PushError> {
         for Part { digest, media_type, text, blobs } in &self.manifests {
             self.store.push_manifest(&name.pinned(digest), credentials, blobs, (media_type, text)).await?;
@@ -186,10 +185,10 @@ impl Bundle {
         self.store.push_manifest(name, credentials, &BTreeSet::new(), (OCI_INDEX, &self.index)).await
     }
 
-    /// Writes an archive with an OCI image layout. Blocking.
+    /// Writes an OCI image layout archive. Blocking.
     ///
     /// # Errors
-    /// If content is damaged, or the archive cannot be written.
+    /// Fails if content is corrupt or the archive cannot be written.
     pub fn write(self, names: &[Reference], to: impl Write) -> Result<(), SaveError> {
         let mut tar = tar::Builder::new(to);
         directory(&mut tar, "blobs/")?;

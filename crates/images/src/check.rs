@@ -1,5 +1,5 @@
-//! Checks the image store of a host: content against its digests, layers against their checksums, records against content. Damaged
-//! parts can be replaced by sound ones from other hosts or the registry.
+//! Verifies a host's image store: content against its digests, layers against their checksums, and records against
+//! content. Corrupt objects can be fetched again from other hosts or the registry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -14,27 +14,24 @@ use super::registry::{Credentials, PullError};
 use super::store::{ImageStore, Inner};
 use crate::content::{Everything, garbage};
 
-/// A part of the store.
+/// The kind of a stored object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Part {
-    /// A blob, as it is transferred.
+    /// A blob in its transfer format.
     Blob,
     /// An unpacked layer.
     Layer,
 }
 
-/// A damaged or missing part.
+/// A corrupt or missing object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
-    /// Its kind.
     pub part: Part,
-    /// Its digest.
     pub digest: Digest,
-    /// What is wrong with it.
     pub problem: String,
-    /// The images that need it, by name where they have one.
+    /// The images that depend on it, by name if they have one.
     pub images: BTreeSet<String>,
-    /// Whether a sound one has replaced it.
+    /// Whether it was replaced with an intact copy.
     pub repaired: bool,
 }
 
@@ -47,29 +44,29 @@ pub struct Checked {
     pub blobs: usize,
     /// The number of checked layers.
     pub layers: usize,
-    /// Bytes of blobs that nothing needs.
+    /// Total size of unreferenced blobs.
     pub unneeded_bytes: u64,
-    /// Whatever is wrong.
     pub findings: Vec<Finding>,
 }
 
-/// Knows the credentials of a registry.
+/// Looks up the credentials for a registry.
 pub type KnowCredentials<'a> = &'a (dyn Fn(&Reference) -> Option<Credentials> + Send + Sync);
 
 impl ImageStore {
-    /// Reads all content once and compares it with its digests and checksums. Changes nothing.
+    /// Reads all content and verifies its digests and checksums. Read-only.
     ///
     /// # Errors
-    /// When the records or directories cannot be read.
+    /// Fails if the records or directories cannot be read.
     pub async fn check(&self) -> Result<Checked, PullError> {
         let inner = Arc::clone(&self.inner);
         tokio::task::spawn_blocking(move || inner.check()).await.map_err(|_| PullError::Interrupted)?
     }
 
-    /// Checks, replaces what is damaged or missing, and frees what nothing needs. A part that cannot be had stays a finding.
+    /// Runs the check, replaces corrupt or missing objects, and removes unreferenced ones. Objects that cannot be
+    /// fetched remain in the findings.
     ///
     /// # Errors
-    /// When the records or directories cannot be read or written.
+    /// Fails if the records or directories cannot be read or written.
     pub async fn repair(&self, credentials: KnowCredentials<'_>) -> Result<Checked, PullError> {
         let found = self.check().await?;
         if found.findings.is_empty() && found.unneeded_bytes == 0 {
@@ -91,7 +88,7 @@ impl ImageStore {
             if parts.into_iter().any(|part| damaged.contains(part))
                 && let Err(error) = self.fetch_again(&records, &record.manifest, credentials).await
             {
-                tracing::warn!(error = full_text(&error), image = %record.manifest, "a damaged image is not repaired");
+                tracing::warn!(error = full_text(&error), image = %record.manifest, "could not repair a corrupt image");
             }
         }
         self.collect().await.map_err(|error| {
@@ -103,7 +100,7 @@ impl ImageStore {
         })?;
         let after = self.check().await?;
         let is_left = |finding: &Finding| {
-            // A blob that only a pin needs is no finding when it is missing.
+            // Do not report a missing blob that only a pin references.
             let is_gone =
                 finding.part == Part::Blob && !finding.images.is_empty() && self.blob_bytes(&finding.digest).is_none();
             is_gone || after.findings.iter().any(|left| (left.part, &left.digest) == (finding.part, &finding.digest))
@@ -113,7 +110,7 @@ impl ImageStore {
         Ok(Checked { findings, unneeded_bytes: found.unneeded_bytes, ..after })
     }
 
-    /// Gets a blob that the host keeps for the cluster from another host. Without one, it stays missing.
+    /// Fetches a pinned blob again from another host. It stays missing if no host has it.
     async fn copy_again(&self, records: &Records, blob: &Digest) {
         let copies = records.pins.iter().filter(|(_, pin)| pin.blobs.contains(blob));
         let images = copies.filter_map(|(name, _)| name.rsplit('/').next()?.parse::<Digest>().ok());
@@ -121,13 +118,13 @@ impl ImageStore {
             match self.copy_from_peers(&image, blob, None).await {
                 Ok(()) => return,
                 Err(error) => {
-                    tracing::warn!(error = full_text(&error), %image, %blob, "a damaged copy is not repaired")
+                    tracing::warn!(error = full_text(&error), %image, %blob, "could not repair a corrupt replica")
                 }
             }
         }
     }
 
-    /// Gets the missing parts of an image from where it came.
+    /// Fetches the missing parts of an image from its origin.
     async fn fetch_again(
         &self,
         records: &Records,
@@ -135,14 +132,14 @@ impl ImageStore {
         credentials: KnowCredentials<'_>,
     ) -> Result<(), PullError> {
         let names: Vec<Reference> = records.names_of(manifest).filter_map(|name| name.parse().ok()).collect();
-        // An index leads to the same manifest, and its host may know the image by that alone.
+        // An index resolves to the same manifest, and the source host may know the image only by the index digest.
         let pinned = |name: &Reference| match name.digest() {
             Some(_) => name.clone(),
             None => name.pinned(manifest),
         };
         let mut outcome = Err(PullError::NoHost {
             what: manifest.to_string(),
-            reason: "the image has no name that could lead to it".to_owned(),
+            reason: "the image has no name to pull it by".to_owned(),
         });
         for name in names.iter().map(pinned) {
             outcome = self.pull_anew(&name, credentials(&name).as_ref()).await.map(drop);
@@ -161,7 +158,7 @@ impl Inner {
         let mut checked = Checked { images: records.images.len(), ..Checked::default() };
         let stored = Everything { blobs: self.blobs.list()?, layers: self.layers.list()? };
         for (name, pin) in &records.pins {
-            // Others may still be on their way.
+            // The remaining blobs may still be downloading.
             for blob in pin.blobs.intersection(&stored.blobs) {
                 needed.entry((Part::Blob, blob.clone())).or_default().insert(name.clone());
             }
@@ -173,8 +170,8 @@ impl Inner {
         for blob in &stored.blobs {
             match self.digest_of(blob) {
                 Ok(actual) if actual == *blob => {}
-                Ok(actual) => found(Part::Blob, blob, format!("its content is {actual}")),
-                // It was removed meanwhile.
+                Ok(actual) => found(Part::Blob, blob, format!("its actual digest is {actual}")),
+                // Removed concurrently.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => found(Part::Blob, blob, format!("it cannot be read: {error}")),
             }
@@ -209,7 +206,7 @@ impl Inner {
     }
 }
 
-/// Everything that images and copies need, with the names of those that do.
+/// All objects referenced by images and replicas, each with the names that reference it.
 fn needs(records: &Records) -> BTreeMap<(Part, Digest), BTreeSet<String>> {
     let mut needed: BTreeMap<(Part, Digest), BTreeSet<String>> = BTreeMap::new();
     for record in records.images.values() {

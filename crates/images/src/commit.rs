@@ -23,63 +23,48 @@ use stack_oci::document::{
 use stack_oci::reference::Reference;
 use stack_oci::{Digest, Hasher};
 
-/// What the configuration of the new image says.
+/// Configuration of the new image.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CommitChanges {
-    /// How to run it: the `config` of the OCI image specification.
+    /// The `config` object of the OCI image specification.
     pub config: Map<String, Value>,
-    /// Who made it.
     pub author: Option<String>,
-    /// What for.
+    /// The commit message.
     pub message: Option<String>,
-    /// What ran in the container.
+    /// The command that ran in the container.
     pub created_by: String,
-    /// When it was made (RFC 3339).
+    /// Creation time (RFC 3339).
     pub created: String,
 }
 
-/// Why no image was made.
 #[derive(Debug, thiserror::Error)]
 pub enum CommitError {
-    /// What it has changed cannot be read.
-    #[error("the changes of the container could not be read")]
+    #[error("could not read the container's changes")]
     Changes(#[source] io::Error),
-    /// A directory was renamed in a way that only the host's own overlay understands.
+    /// A directory was renamed with an overlayfs redirect, which is only valid on this host.
     #[error(
-        "{} was renamed by the overlay and its content is not in the container's layer: set `redirect_dir` of overlayfs to off, and copy it",
+        "{} was renamed by overlayfs and its content is not in the container's layer: set the overlayfs option \
+         `redirect_dir` to off, and copy the directory",
         path.display()
     )]
-    Redirected {
-        /// Its path.
-        path: std::path::PathBuf,
-    },
-    /// Its image is not there any more.
-    #[error("the container's image is not there")]
+    Redirected { path: std::path::PathBuf },
+    #[error("the container's image is missing")]
     Base(#[from] GetError),
-    /// The name cannot be given.
-    #[error("`{name}` has a digest, which only content gives")]
-    Name {
-        /// Its name.
-        name: String,
-    },
-    /// The layer could not be written.
+    #[error("`{name}` contains a digest, which cannot be assigned as a name")]
+    Name { name: String },
     #[error(transparent)]
     Pack(#[from] PackError),
-    /// The layer cannot be kept.
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// Content cannot be kept.
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// The image's documents cannot be made.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// The image cannot be recorded.
     #[error(transparent)]
     Records(#[from] RecordError),
 }
 
-/// Counts and hashes what passes.
+/// A writer that counts and hashes the data passing through it.
 struct Hashing<W> {
     writer: W,
     hasher: Hasher,
@@ -97,12 +82,12 @@ impl<W: Write> Write for Hashing<W> {
     }
 }
 
-/// The bytes that go to the other thread at once.
+/// Size of the chunks sent to the compression thread.
 const PIECE: usize = 256 << 10;
-/// How many such pieces may wait.
+/// Maximum number of queued chunks.
 const PIECES: usize = 8;
 
-/// Sends what is written to another thread.
+/// A writer that sends its data to another thread in chunks.
 struct Pieces {
     piece: Vec<u8>,
     pieces: SyncSender<Vec<u8>>,
@@ -135,10 +120,10 @@ fn compress(to: &mut BlobWriter, pieces: Receiver<Vec<u8>>) -> io::Result<()> {
 pub type Layer<'a> = &'a mut dyn FnMut(&mut Packer<&mut dyn Write>) -> Result<(), CommitError>;
 
 impl ImageStore {
-    /// Makes an image of the image `base` with one more layer, and names it. Blocking.
+    /// Creates and tags an image that adds one layer to `base`. Blocking.
     ///
     /// # Errors
-    /// When `base` is not there, the layer cannot be made or kept, or the name has a digest.
+    /// Fails if `base` is missing, the layer cannot be created or stored, or the name contains a digest.
     pub fn commit(
         &self,
         base: &str,
@@ -199,11 +184,12 @@ impl Inner {
         Ok(self.assemble(&records, &record)?)
     }
 
-    /// Stores a layer, packed and unpacked. Returns the digest of its archive, and the digest and size of the compressed one.
+    /// Stores a layer both compressed and unpacked. Returns the diff id, and the digest and size of the compressed
+    /// blob.
     pub(super) fn pack_layer(&self, lease: &mut Lease, write: Layer<'_>) -> Result<(Digest, Digest, u64), CommitError> {
         let mut writer = self.blobs.writer()?;
         let (pieces, packed) = mpsc::sync_channel(PIECES);
-        // Another thread compresses, so a layer takes as long as the slower of the two.
+        // Compress on another thread, so that packing and compression overlap.
         let (diff_id, compressed) = std::thread::scope(|scope| {
             let compressing = scope.spawn(|| compress(&mut writer, packed));
             let pack = || {
@@ -215,9 +201,12 @@ impl Inner {
                 Ok::<_, CommitError>(hashing.hasher.finish())
             };
             let diff_id = pack();
-            (diff_id, compressing.join().unwrap_or_else(|_| Err(io::Error::other("the compression ended early"))))
+            (
+                diff_id,
+                compressing.join().unwrap_or_else(|_| Err(io::Error::other("the compression thread exited early"))),
+            )
         });
-        // Its failure also ends the packing.
+        // A compression failure also aborts packing, so report it first.
         compressed.map_err(PackError::from)?;
         let diff_id = diff_id?;
         writer.flush().map_err(PackError::from)?;
@@ -237,7 +226,7 @@ impl Inner {
     }
 }
 
-/// The configuration of the image before, with what is different. What it has beside that stays.
+/// Applies the changes to the base image's configuration, preserving all other fields.
 fn configuration(
     digest: &Digest,
     before: &[u8],
@@ -252,7 +241,7 @@ fn configuration(
         document.insert("author".to_owned(), json!(author));
     }
     document.insert("config".to_owned(), Value::Object(changes.config.clone()));
-    // Docker's own notes on the container that the image before was made of.
+    // Docker's metadata about the container that the base image was committed from.
     for note in ["container", "container_config", "docker_version"] {
         document.remove(note);
     }
@@ -286,7 +275,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_the_image_before_says_beside_that_stays() {
+    fn other_fields_of_the_base_config_are_preserved() {
         let before = json!({
             "architecture": "amd64", "os": "linux", "os.features": ["x"], "author": "somebody", "container": "abc",
             "config": { "Cmd": ["old"] }, "rootfs": { "type": "layers", "diff_ids": [] }, "history": null,

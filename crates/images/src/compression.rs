@@ -1,39 +1,34 @@
-//! Compression of archives: none, gzip, bzip2, xz or Zstandard, detected from the first bytes. Decompression is a stream with
-//! limited memory.
+//! Archive compression: none, gzip, bzip2, xz or Zstandard, detected from the magic bytes. Decompression is streaming,
+//! with bounded memory.
 
 use std::io::{self, BufReader, Cursor, Read};
 
-/// How many of the first bytes tell how content is compressed.
+/// Number of leading bytes needed to detect the compression.
 pub const MAGIC_LENGTH: u64 = 6;
-/// What is read of compressed content at once.
+/// Read buffer size for compressed input.
 const INPUT_BUFFER: usize = 64 << 10;
-/// What decompressing xz may take, in KiB: twice what `xz -9` makes needs, and as much as a dictionary of 128 MiB, which is also the
-/// largest window of Zstandard that is taken.
+/// Memory limit for xz decompression, in KiB. It is twice what `xz -9` output needs and fits a 128 MiB dictionary,
+/// which is also the largest accepted Zstandard window.
 const XZ_MEMORY_KIB: u32 = 136 << 10;
 
-/// How content is compressed, told by its first bytes (RFC 1952, RFC 8878, the formats of bzip2 and xz).
+/// Compression format, detected from the magic bytes (RFC 1952, RFC 8878, and the bzip2 and xz formats).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Compression {
-    /// Not at all.
     None,
-    /// gzip.
     Gzip,
-    /// bzip2.
     Bzip2,
-    /// xz.
     Xz,
-    /// Zstandard.
     Zstandard,
 }
 
 impl Compression {
-    /// By the first [`MAGIC_LENGTH`] bytes or more.
+    /// Detects the format from at least [`MAGIC_LENGTH`] leading bytes.
     #[must_use]
     pub fn of(start: &[u8]) -> Self {
         match start {
             [0x1f, 0x8b, ..] => Self::Gzip,
-            // The size of its blocks is a digit; a block, or the end of an empty stream, comes next. A file of an archive may well be
-            // called `BZh9`.
+            // The block size digit is followed by a block or by the end-of-stream marker. Check both, because a tar
+            // archive may start with a file named `BZh9`.
             [b'B', b'Z', b'h', b'1'..=b'9', 0x31, 0x41, ..] | [b'B', b'Z', b'h', b'1'..=b'9', 0x17, 0x72, ..] => {
                 Self::Bzip2
             }
@@ -44,7 +39,7 @@ impl Compression {
         }
     }
 
-    /// What users call it.
+    /// The user-facing name.
     fn name(self) -> &'static str {
         match self {
             Self::None => "no compression",
@@ -56,43 +51,35 @@ impl Compression {
     }
 }
 
-/// Why compressed content cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum DecompressError {
-    /// It ends before its own end.
-    #[error("the {compression} stream is cut off: unexpected EOF", compression = .0.name())]
+    #[error("the {compression} stream is truncated: unexpected EOF", compression = .0.name())]
     Truncated(Compression),
-    /// It says what cannot be.
-    #[error("the {compression} stream is damaged", compression = .compression.name())]
-    Damaged {
-        /// How it is compressed.
-        compression: Compression,
-        /// What the decompressor says.
-        source: io::Error,
-    },
-    /// It asks for more memory than archives may.
+    #[error("the {compression} stream is corrupt", compression = .compression.name())]
+    Damaged { compression: Compression, source: io::Error },
     #[error(
-        "the {compression} stream needs more memory than archives may take; compress it with a dictionary of at most 128 MiB",
+        "the {compression} stream exceeds the memory limit for decompression; compress it with a dictionary of at \
+         most 128 MiB",
         compression = .0.name()
     )]
     TooMuchMemory(Compression),
 }
 
-/// Compresses what is written. `finish` gives the writer back.
+/// A compressing writer. `finish` returns the inner writer.
 pub type Compressor<W> = zstd::Encoder<'static, W>;
 
-/// Compresses fast: the files of a paused container are read meanwhile.
+/// Uses a fast compression level, because the container stays paused while its files are read.
 ///
 /// # Errors
-/// There is no memory for it.
+/// Fails if memory allocation fails.
 pub fn compressor<W: io::Write>(writer: W) -> io::Result<Compressor<W>> {
     zstd::Encoder::new(writer, 1)
 }
 
-/// A reader of the uncompressed content.
+/// Returns a reader of the uncompressed content.
 ///
 /// # Errors
-/// When the first bytes cannot be read.
+/// Fails if the magic bytes cannot be read.
 pub fn decoder<'a>(mut compressed: impl Read + 'a) -> io::Result<Box<dyn Read + 'a>> {
     let mut start = Vec::with_capacity(MAGIC_LENGTH as usize);
     (&mut compressed).take(MAGIC_LENGTH).read_to_end(&mut start)?;
@@ -109,8 +96,7 @@ pub fn decoder<'a>(mut compressed: impl Read + 'a) -> io::Result<Box<dyn Read + 
     Ok(Box::new(Telling { compression, reader: Some(reader) }))
 }
 
-/// Says what is wrong with compressed content in words that do not depend on who decompresses it; what has failed is not
-/// asked again.
+/// Normalizes errors across decompressors, and never reads from a decompressor again after it has failed.
 struct Telling<'a> {
     compression: Compression,
     reader: Option<Box<dyn Read + 'a>>,
@@ -119,7 +105,7 @@ struct Telling<'a> {
 impl Read for Telling<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(reader) = &mut self.reader else {
-            return Err(io::Error::other(format!("the {} stream has failed before", self.compression.name())));
+            return Err(io::Error::other(format!("the {} stream has already failed", self.compression.name())));
         };
         match reader.read(buffer) {
             Err(error) if error.kind() != io::ErrorKind::Interrupted => {
@@ -134,7 +120,7 @@ impl Read for Telling<'_> {
 fn told(compression: Compression, error: io::Error) -> io::Error {
     use io::ErrorKind::{InvalidData, InvalidInput, Other, OutOfMemory, UnexpectedEof, Unsupported};
     let kind = error.kind();
-    // What the system says is about whoever feeds the decompressor.
+    // OS errors come from the underlying reader, so pass them through.
     if error.raw_os_error().is_some() {
         return error;
     }

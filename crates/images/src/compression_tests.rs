@@ -37,7 +37,7 @@ fn plain(content: &[u8]) -> io::Result<Vec<u8>> {
     Ok(plain)
 }
 
-/// What the error and everything behind it say.
+/// The error and its source chain as a string.
 fn words(error: &io::Error) -> String {
     let mut text = error.to_string();
     let mut next = error.get_ref().and_then(|inner| inner.source());
@@ -48,7 +48,7 @@ fn words(error: &io::Error) -> String {
     text
 }
 
-/// Text that compresses, and bytes that do not.
+/// A mix of compressible text and incompressible bytes.
 fn sample() -> Vec<u8> {
     let mut sample: Vec<u8> = (0..400u32).flat_map(|line| format!("line {}\n", line % 7).into_bytes()).collect();
     let mut state = 7u32;
@@ -60,7 +60,7 @@ fn sample() -> Vec<u8> {
 }
 
 #[test]
-fn every_form_is_told_by_its_first_bytes_and_read_back() {
+fn every_format_is_detected_and_round_trips() {
     for content in [sample(), Vec::new(), b"x".to_vec()] {
         for form in FORMS {
             let there = compressed(form, &content);
@@ -70,7 +70,7 @@ fn every_form_is_told_by_its_first_bytes_and_read_back() {
             assert_eq!(plain(&there).unwrap(), content, "{form:?}");
         }
     }
-    // Streams one after the other are one, as the tools of each form have it.
+    // Concatenated streams decode as one, as in each format's standard tools.
     for form in [Compression::Gzip, Compression::Bzip2, Compression::Xz, Compression::Zstandard] {
         let mut twice = compressed(form, b"one ");
         twice.extend(compressed(form, b"two"));
@@ -82,7 +82,7 @@ fn every_form_is_told_by_its_first_bytes_and_read_back() {
 }
 
 #[test]
-fn what_is_cut_off_or_damaged_anywhere_is_told_and_breaks_nothing() {
+fn truncation_or_corruption_at_any_offset_is_reported() {
     let content = sample();
     for form in [Compression::Gzip, Compression::Bzip2, Compression::Xz, Compression::Zstandard] {
         let whole = compressed(form, &content);
@@ -91,12 +91,12 @@ fn what_is_cut_off_or_damaged_anywhere_is_told_and_breaks_nothing() {
             assert!(words(&error).contains(form.name()), "{form:?} of {length} bytes: {}", words(&error));
         }
         let error = plain(&whole[..whole.len() / 2]).unwrap_err();
-        assert_eq!(words(&error), format!("the {} stream is cut off: unexpected EOF", form.name()));
+        assert_eq!(words(&error), format!("the {} stream is truncated: unexpected EOF", form.name()));
         for at in MAGIC_LENGTH as usize..whole.len() {
             for bit in [0x01, 0x10, 0x80] {
                 let mut damaged = whole.clone();
                 damaged[at] ^= bit;
-                // Some bits mean nothing, as the time in a gzip stream, and Zstandard need not have a sum.
+                // Some bits do not affect the output (such as gzip's timestamp), and Zstandard's checksum is optional.
                 if let Ok(other) = plain(&damaged) {
                     assert!(other == content || form == Compression::Zstandard, "{form:?} damaged at {at}");
                 }
@@ -106,19 +106,19 @@ fn what_is_cut_off_or_damaged_anywhere_is_told_and_breaks_nothing() {
 }
 
 #[test]
-fn what_has_failed_is_not_asked_again() {
+fn failed_decoder_is_not_read_again() {
     let whole = compressed(Compression::Xz, &sample());
     let mut reader = decoder(&whole[..whole.len() - 5]).unwrap();
     let mut read = || io::copy(&mut reader, &mut io::sink()).unwrap_err().to_string();
     assert!(read().contains("unexpected EOF"));
-    assert!(read().contains("failed before"));
+    assert!(read().contains("already failed"));
 }
 
 #[test]
-fn a_dictionary_beyond_the_limit_is_refused_before_it_is_made() {
+fn oversized_dictionary_is_rejected_before_allocation() {
     assert!(plain(&xz(b"small", 64 << 20)).is_ok());
     let mut greedy = xz(b"small", 1 << 20);
-    // The size of the dictionary of the only filter of the first block's header, and the header's sum.
+    // Patch the dictionary size of the only filter in the first block header, then fix the header's CRC.
     let header = 12..12 + (usize::from(greedy[12]) + 1) * 4;
     let filter = greedy[header.clone()].windows(2).position(|pair| pair == [0x21, 0x01]).unwrap() + header.start;
     greedy[filter + 2] = 40;
@@ -127,7 +127,7 @@ fn a_dictionary_beyond_the_limit_is_refused_before_it_is_made() {
     let error = plain(&greedy).unwrap_err();
     assert_eq!(
         words(&error),
-        "the xz stream needs more memory than archives may take; compress it with a dictionary of at most 128 MiB"
+        "the xz stream exceeds the memory limit for decompression; compress it with a dictionary of at most 128 MiB"
     );
 }
 
@@ -138,7 +138,7 @@ fn crc32(bytes: &[u8]) -> u32 {
 }
 
 #[test]
-fn a_bomb_is_a_stream_like_any_other() {
+fn decompression_bomb_is_streamed() {
     for form in [Compression::Gzip, Compression::Bzip2, Compression::Xz, Compression::Zstandard] {
         let bomb = compressed(form, &vec![0; 8 << 20]);
         assert!(bomb.len() < 128 << 10);

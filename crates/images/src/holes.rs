@@ -1,4 +1,4 @@
-//! The parts of a sparse file with data.
+//! Finds the data segments of a sparse file.
 
 use std::os::fd::AsFd;
 
@@ -7,8 +7,8 @@ use nix::unistd::{Whence, lseek};
 
 use super::tar_reader::{SEGMENT_LIMIT, Segment};
 
-/// The parts of a file with data, in order. The last one ends with the file. None: the file has no holes, or its file system does
-/// not tell.
+/// The data segments of a file, in order. The last one ends at the end of the file. Returns `None` if the file has no
+/// holes or the file system cannot report them.
 pub(super) fn segments(file: &impl AsFd, size: u64) -> Option<Vec<Segment>> {
     let end = i64::try_from(size).ok().filter(|end| *end > 0)?;
     let mut found = Vec::new();
@@ -37,7 +37,7 @@ pub(super) fn segments(file: &impl AsFd, size: u64) -> Option<Vec<Segment>> {
     Some(found)
 }
 
-/// Pure. At most `limit` segments. Holes between joined segments count as data.
+/// Pure. Merges segments until at most `limit` remain. Holes between merged segments count as data.
 fn joined(mut segments: Vec<Segment>, limit: usize) -> Vec<Segment> {
     while segments.len() > limit {
         let pair = |pair: &[Segment]| match pair {
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn many_segments_are_joined_without_a_gap() {
+    fn excess_segments_are_merged_without_gaps() {
         let many: Vec<Segment> = (0..11).map(|number| Segment { offset: number * 10, length: 5 }).collect();
         let few = joined(many.clone(), 4);
         assert!(few.len() <= 4);

@@ -1,5 +1,5 @@
-//! Creates an image from an archive of a root file system. The same archive and changes give the same digest on every host, so
-//! the image contains no times.
+//! Creates an image from a root file system archive. The image contains no timestamps, so the same archive and changes
+//! produce the same digest on every host.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write as _};
@@ -17,40 +17,38 @@ use stack_oci::Digest;
 use stack_oci::document::{OCI_LAYER, Platform, build_manifest, parse_configuration};
 use stack_oci::reference::Reference;
 
-/// What the configuration of an imported image says.
+/// Configuration of an imported image.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImportChanges {
     /// The default arguments.
     pub cmd: Option<Vec<String>>,
-    /// The program that is always run.
     pub entrypoint: Option<Vec<String>>,
     /// `NAME=value`.
     pub env: Vec<String>,
-    /// Where it starts; absolute.
+    /// An absolute path.
     pub working_dir: Option<String>,
-    /// As whom: `user`, `user:group`, by name or number.
+    /// `user` or `user:group`, by name or numeric id.
     pub user: Option<String>,
     /// `80`, `80/tcp`, `53/udp`.
     pub exposed_ports: Vec<String>,
-    /// Paths that get a volume of their own.
+    /// Paths that get an anonymous volume.
     pub volumes: Vec<String>,
-    /// Labels.
     pub labels: BTreeMap<String, String>,
-    /// The signal that ends it.
     pub stop_signal: Option<String>,
-    /// When it was made (RFC 3339); part of the image's identity, so say nothing to have the same image everywhere.
+    /// Creation time (RFC 3339). It affects the image digest, so leave it unset for a reproducible image.
     pub created: Option<String>,
-    /// A note on where it came from.
+    /// A comment on the image's origin.
     pub message: Option<String>,
-    /// The machines that its programs run on; `None`: those like this host.
+    /// The target platform. `None` means this host's platform.
     pub platform: Option<Platform>,
 }
 
 impl ImageStore {
-    /// Makes an image of a root file system's archive, plain or compressed by gzip, bzip2, xz or Zstandard, and names it.
+    /// Creates and tags an image from a root file system archive, either uncompressed or compressed with gzip, bzip2,
+    /// xz or Zstandard.
     ///
     /// # Errors
-    /// When the archive is damaged, a change is not valid, or the disk refuses.
+    /// Fails if the archive is corrupt, a change is invalid, or on an I/O error.
     pub async fn import(
         &self,
         reader: impl tokio::io::AsyncRead + Send + Unpin + 'static,
@@ -60,7 +58,7 @@ impl ImageStore {
         let name = match name {
             Some(name) if name.digest().is_some() => {
                 return Err(LoadError::BadChange {
-                    problem: format!("`{name}` has a digest, which only content gives"),
+                    problem: format!("`{name}` contains a digest, which cannot be assigned as a name"),
                 });
             }
             name => name.and_then(Reference::tagged_name),
@@ -86,7 +84,7 @@ impl Inner {
         let size = writer.bytes();
         let layer = writer.digest();
         lease.add(&layer);
-        // Unpacked before it is kept: what is no archive leaves nothing behind.
+        // Unpack before committing the blob, so that an invalid archive leaves nothing behind.
         let lock = self.locks.of(&layer);
         let held = lock.blocking_lock();
         if !self.layers.contains(&layer) {
@@ -117,7 +115,7 @@ impl Inner {
     }
 }
 
-/// The configuration's bytes. Keys have a fixed order.
+/// Serializes the configuration with a fixed key order.
 fn configuration(changes: &ImportChanges, layer: &Digest, architecture: &str, variant: Option<&str>) -> Vec<u8> {
     let mut config = Map::new();
     let mut put = |key: &str, value: Option<Value>| {
@@ -167,16 +165,16 @@ fn check(changes: &ImportChanges) -> Result<(), LoadError> {
     if let Some(entry) =
         changes.env.iter().find(|entry| entry.find('=').is_none_or(|at| at == 0) || entry.contains('\0'))
     {
-        // What follows the name may be a secret.
+        // Report only the name, because the value may be a secret.
         let name = entry.split('=').next().unwrap_or("");
-        return bad(format!("an environment entry must be `NAME=value`, `{name}` is not"));
+        return bad(format!("invalid environment entry `{name}`; expected `NAME=value`"));
     }
     let is_port = |port: &String| {
         let (number, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
         number.parse::<u16>().is_ok_and(|number| number > 0) && matches!(protocol, "tcp" | "udp" | "sctp")
     };
     if let Some(port) = changes.exposed_ports.iter().find(|port| !is_port(port)) {
-        return bad(format!("`{port}` is no port; write `80`, `80/tcp` or `53/udp`"));
+        return bad(format!("`{port}` is not a valid port; use `80`, `80/tcp` or `53/udp`"));
     }
     let mut paths = changes.working_dir.iter().chain(&changes.volumes);
     if let Some(path) = paths.find(|path| !path.starts_with('/') || path.contains('\0')) {
@@ -185,12 +183,12 @@ fn check(changes: &ImportChanges) -> Result<(), LoadError> {
     if let Some(created) = &changes.created
         && created.parse::<jiff::Timestamp>().is_err()
     {
-        return bad(format!("`{created}` is no time; write it like `2026-01-31T12:00:00Z`"));
+        return bad(format!("`{created}` is not a valid timestamp; use the format `2026-01-31T12:00:00Z`"));
     }
     let words =
         changes.cmd.iter().chain(&changes.entrypoint).flatten().chain(&changes.user).chain(&changes.stop_signal);
     if words.into_iter().any(|word| word.contains('\0')) {
-        return bad("a zero byte cannot be part of an argument".to_owned());
+        return bad("an argument cannot contain a NUL byte".to_owned());
     }
     Ok(())
 }
@@ -225,17 +223,21 @@ mod tests {
     }
 
     #[test]
-    fn wrong_changes_are_refused_and_values_of_variables_are_not_told() {
+    fn invalid_changes_are_rejected_without_leaking_variable_values() {
         let changes = |edit: fn(&mut ImportChanges)| {
             let mut changes = ImportChanges::default();
             edit(&mut changes);
             check(&changes).map_err(|error| error.to_string())
         };
         assert!(
-            changes(|changes| changes.exposed_ports = vec!["http".into()]).unwrap_err().contains("`http` is no port")
+            changes(|changes| changes.exposed_ports = vec!["http".into()])
+                .unwrap_err()
+                .contains("`http` is not a valid port")
         );
         assert!(changes(|changes| changes.working_dir = Some("srv".into())).unwrap_err().contains("absolute"));
-        assert!(changes(|changes| changes.created = Some("today".into())).unwrap_err().contains("no time"));
+        assert!(
+            changes(|changes| changes.created = Some("today".into())).unwrap_err().contains("not a valid timestamp")
+        );
         let secret = changes(|changes| changes.env = vec!["=hunter2".into()]).unwrap_err();
         assert!(!secret.contains("hunter2"), "{secret}");
     }

@@ -1,7 +1,9 @@
-//! Unpacked layers on disk, by the digest of the uncompressed archive (diff id): `layers/<hex>/root` is a lower directory of
-//! overlayfs. A layer is unpacked to a temporary directory, synced and renamed, so every named layer is complete.
+//! Unpacked layers on disk, keyed by the digest of the uncompressed archive (diff id). `layers/<hex>/root` is an
+//! overlayfs lower directory. A layer is unpacked into a temporary directory, synced and renamed, so every published
+//! layer is complete.
 //!
-//! `root` has the files itself, or an image (`layer.erofs`) is mounted on it before its first use: see [`LayerForm`].
+//! `root` either contains the files or is the mount point of an EROFS image (`layer.erofs`) that is mounted on first
+//! use. See [`LayerForm`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -23,44 +25,23 @@ use crate::snapshot::removal::remove_tree;
 use stack_faults::crash_point;
 use stack_oci::{Digest, Hasher};
 
-/// Why a layer could not be stored.
 #[derive(Debug, thiserror::Error)]
 pub enum LayerError {
-    /// Its archive is damaged or hostile, or the file system refuses an entry.
+    /// The archive is corrupt or malicious, or the file system rejected an entry.
     #[error("cannot unpack layer {diff_id}")]
-    Unpack {
-        /// Which layer, by the configuration.
-        diff_id: Digest,
-        /// The cause.
-        source: UnpackError,
-    },
-    /// Its compressed form cannot be read.
+    Unpack { diff_id: Digest, source: UnpackError },
     #[error("cannot decompress layer {diff_id}")]
-    Decompress {
-        /// Which layer, by the configuration.
-        diff_id: Digest,
-        /// The cause.
-        source: io::Error,
-    },
-    /// It is not the layer that the configuration names.
-    #[error("the uncompressed layer is {actual}, but the image's configuration names {expected}")]
-    WrongDiffId {
-        /// What the configuration names.
-        expected: Digest,
-        /// The real value.
-        actual: Digest,
-    },
-    /// The store's own directories refuse.
+    Decompress { diff_id: Digest, source: io::Error },
+    #[error("the uncompressed layer has digest {actual}, but the image configuration expects {expected}")]
+    WrongDiffId { expected: Digest, actual: Digest },
+    /// An I/O error in the store's own directories.
     #[error("cannot {action} {path}")]
     Io {
-        /// What was attempted, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// On which path.
         path: PathBuf,
-        /// The answer.
         source: io::Error,
     },
-    /// The store's own directories refuse.
     #[error(transparent)]
     Content(#[from] ContentError),
 }
@@ -71,7 +52,7 @@ impl LayerError {
         move |source| Self::Io { action, path, source }
     }
 
-    /// What came could not be kept.
+    /// Wraps a failure to store received data.
     pub(super) fn from_write(source: io::Error) -> Self {
         Self::Io { action: "store the received data", path: PathBuf::from("ingest"), source }
     }
@@ -88,53 +69,52 @@ impl LayerError {
     }
 }
 
-/// The unpacked layers of one host.
+/// A host's unpacked layers.
 #[derive(Debug, Clone)]
 pub struct LayerStore {
     layers: PathBuf,
     unpacking: PathBuf,
     trash: PathBuf,
-    /// Directories in the trash that nobody frees yet.
+    /// Directories in the trash that no caller has claimed for deletion yet.
     discarded: Arc<Mutex<Vec<PathBuf>>>,
     limits: UnpackLimits,
     mounts: Arc<Mounts>,
 }
 
-/// What [`LayerStore::verify`] finds.
+/// The result of [`LayerStore::verify`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum LayerCondition {
-    /// Nothing is wrong. Of a directory this says only that everything can be read.
+    /// No corruption found. For a directory layer this only means that every file is readable.
     Whole,
-    /// It is not here.
     Missing,
-    /// It differs from what was unpacked, or cannot be read.
+    /// The layer differs from what was unpacked, or cannot be read.
     Damaged {
-        /// The problem, for people.
+        /// Human-readable description.
         problem: String,
     },
 }
 
-/// What is noted of a layer.
+/// Metadata stored with a layer.
 #[derive(serde::Serialize, serde::Deserialize)]
 struct Note {
     #[serde(flatten)]
     unpacked: Unpacked,
-    /// Of a layer that is an image.
+    /// Set if the layer is an EROFS image.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     image: Option<erofs::ImageNote>,
 }
 
-/// A layer that is unpacked and not yet named. Dropped without `publish`, it leaves nothing behind.
+/// An unpacked but unpublished layer. Dropping it without `publish` deletes it.
 pub struct UnpackedLayer {
     directory: TempDir,
     diff_id: Digest,
 }
 
 impl LayerStore {
-    /// Opens the store under `root`, makes its directories, and removes what dead processes left half done.
+    /// Opens the store under `root`, creates its directories, and removes partial layers left by a crash.
     ///
     /// # Errors
-    /// When a directory cannot be made or cleared.
+    /// Fails if a directory cannot be created or cleared.
     pub fn open(root: &Path, limits: UnpackLimits, form: LayerForm) -> Result<Self, LayerError> {
         let (layers, unpacking) = (root.join("layers"), root.join("unpacking"));
         let store = Self {
@@ -151,35 +131,35 @@ impl LayerStore {
             remove_tree(directory).map_err(LayerError::io("clear", directory))?;
         }
         for directory in [&store.layers, &store.unpacking, &store.trash] {
-            fs::create_dir_all(directory).map_err(LayerError::io("make the directory", directory))?;
+            fs::create_dir_all(directory).map_err(LayerError::io("create the directory", directory))?;
         }
         sync_directory(root)?;
         Ok(store)
     }
 
-    /// The directories in which layers come to be, and in which they are.
+    /// The staging directory and the directory of published layers.
     #[must_use]
     pub fn places(&self) -> [&Path; 2] {
         [&self.unpacking, &self.layers]
     }
 
-    /// The lower directory of a layer that is here.
+    /// The lower directory of a stored layer.
     #[must_use]
     pub fn directory(&self, diff_id: &Digest) -> PathBuf {
         self.layers.join(diff_id.hex()).join("root")
     }
 
-    /// Whether the layer is here; if it is, it is whole.
+    /// Whether the layer exists. A layer that exists is always complete.
     #[must_use]
     pub fn contains(&self, diff_id: &Digest) -> bool {
         let home = self.layers.join(diff_id.hex());
         NOTES.iter().any(|name| home.join(name).is_file())
     }
 
-    /// What was noted when the layer was unpacked.
+    /// The metadata recorded when the layer was unpacked.
     ///
     /// # Errors
-    /// When the layer is not here or its note is damaged.
+    /// Fails if the layer is missing or its metadata is corrupt.
     pub fn note(&self, diff_id: &Digest) -> Result<Unpacked, LayerError> {
         Ok(self.whole_note(diff_id)?.unpacked)
     }
@@ -192,7 +172,7 @@ impl LayerStore {
         serde_json::from_slice(&text).map_err(|error| LayerError::io("understand", &path)(error.into()))
     }
 
-    /// Reads a whole layer and looks for damage. An image is compared with its checksum.
+    /// Reads the whole layer to detect corruption. An EROFS image is verified against its checksum.
     #[must_use]
     pub fn verify(&self, diff_id: &Digest) -> LayerCondition {
         if !self.contains(diff_id) {
@@ -209,50 +189,48 @@ impl LayerStore {
         };
         match read() {
             Ok(true) => LayerCondition::Whole,
-            Ok(false) => LayerCondition::Damaged { problem: "its checksum is wrong".to_owned() },
+            Ok(false) => LayerCondition::Damaged { problem: "checksum mismatch".to_owned() },
             Err(error) => LayerCondition::Damaged { problem: stack_faults::full_text(&error) },
         }
     }
 
-    /// Every layer that is here.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
+    /// Lists all stored layers.
     pub fn list(&self) -> Result<BTreeSet<Digest>, LayerError> {
         Ok(list_digests(&self.layers)?)
     }
 
-    /// Mounts those of the directories that are layers and not mounted yet. A layer must be mounted before anybody looks into its
-    /// directory, and then stays so while the store is open.
+    /// Mounts any of the directories that are unmounted layers. A layer must be mounted before its directory is read,
+    /// and stays mounted while the store is open.
     ///
     /// # Errors
-    /// When the kernel refuses, or a layer is damaged.
+    /// Fails if a mount fails or a layer is corrupt.
     pub fn mount<'a>(&self, directories: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), LayerError> {
         directories.into_iter().try_for_each(|directory| {
             self.mounts.ensure(directory).map_err(LayerError::io("mount the layer", directory))
         })
     }
 
-    /// Unmounts all layers. Containers that run keep theirs, and the next use mounts them again.
+    /// Unmounts all layers. Running containers keep their mounts, and layers are mounted again on next use.
     pub fn unmount(&self) {
         self.mounts.end_all();
     }
 
-    /// Sets what SELinux takes the files of layers for that are mounted from now on.
+    /// Sets the SELinux context for layers mounted from now on.
     pub fn set_label(&self, label: String) {
         self.mounts.set_label(label);
     }
 
-    /// Decompresses (by the content's own first bytes) and unpacks a layer, and reads `compressed` to its end.
+    /// Decompresses and unpacks a layer, detecting the compression from the magic bytes. Reads `compressed` to EOF.
     ///
     /// # Errors
-    /// When the layer is damaged, hostile or another than `diff_id`, or the disk refuses; nothing is left then.
+    /// Fails if the layer is corrupt, malicious or does not match `diff_id`, or on an I/O error. Nothing is left
+    /// behind.
     pub fn unpack(&self, compressed: &mut dyn Read, diff_id: &Digest) -> Result<UnpackedLayer, LayerError> {
         let decompress = |source| LayerError::Decompress { diff_id: diff_id.clone(), source };
         let directory = TempDir::with_prefix_in("layer-", &self.unpacking)
-            .map_err(LayerError::io("make a temporary directory in", &self.unpacking))?;
+            .map_err(LayerError::io("create a temporary directory in", &self.unpacking))?;
         let root = directory.path().join("root");
-        fs::create_dir(&root).map_err(LayerError::io("make the directory", &root))?;
+        fs::create_dir(&root).map_err(LayerError::io("create the directory", &root))?;
         fs::set_permissions(&root, fs::Permissions::from_mode(0o755))
             .map_err(LayerError::io("set the mode of", &root))?;
 
@@ -261,14 +239,14 @@ impl LayerStore {
         let mut archive = TarReader::new(BufReader::with_capacity(128 << 10, hashing));
         let unpacked = if self.mounts.makes_images(&self.unpacking) {
             let path = directory.path().join(IMAGE);
-            let file = fs::File::create_new(&path).map_err(LayerError::io("make the file", &path))?;
+            let file = fs::File::create_new(&path).map_err(LayerError::io("create the file", &path))?;
             erofs::unpack(&mut archive, file, uuid(diff_id), now(), self.limits)
                 .map(|(unpacked, image)| Note { unpacked, image: Some(image) })
         } else {
             unpack(&mut archive, &root, self.limits).map(|unpacked| Note { unpacked, image: None })
         };
         let note = unpacked.map_err(|source| LayerError::Unpack { diff_id: diff_id.clone(), source })?;
-        // What follows the archive's end belongs to the digest as well.
+        // The digest also covers any data after the end-of-archive marker.
         let mut rest = archive.into_inner();
         io::copy(&mut rest, &mut io::sink()).map_err(decompress)?;
         let HashingReader { hasher, reader } = rest.into_inner();
@@ -285,10 +263,7 @@ impl LayerStore {
         Ok(UnpackedLayer { directory, diff_id: diff_id.clone() })
     }
 
-    /// Makes an unpacked layer durable and gives it its name. If it came twice, the first stays.
-    ///
-    /// # Errors
-    /// When it cannot be synced or renamed.
+    /// Syncs an unpacked layer and renames it into place. If the layer already exists, the existing one is kept.
     pub fn publish(&self, layer: UnpackedLayer) -> Result<(), LayerError> {
         let source = layer.directory.path();
         sync(source).map_err(LayerError::io("sync", source))?;
@@ -296,10 +271,7 @@ impl LayerStore {
         Ok(sync_directory(&self.layers)?)
     }
 
-    /// Gives an unpacked layer its name. It is synced before a record refers to it.
-    ///
-    /// # Errors
-    /// When it cannot be renamed.
+    /// Like `publish`, but defers the sync until a record is about to reference the layer.
     pub fn publish_later(&self, layer: UnpackedLayer, _: &Writing<'_>) -> Result<(), LayerError> {
         self.name(layer)
     }
@@ -310,11 +282,11 @@ impl LayerStore {
         let target = self.layers.join(layer.diff_id.hex());
         match fs::rename(&source, &target) {
             Ok(()) => {
-                // The temporary name is gone; there is nothing to remove any more.
+                // The temporary directory was renamed, so disable its cleanup.
                 let _ = layer.directory.keep();
             }
             Err(error) if matches!(error.raw_os_error(), Some(libc::EEXIST | libc::ENOTEMPTY)) => {
-                // Whole, it is the same layer; damaged, it makes room.
+                // An intact existing layer is identical. Replace a corrupt one.
                 if !self.contains(&layer.diff_id) {
                     self.discard(&layer.diff_id)?;
                     fs::rename(&source, &target).map_err(LayerError::io("name", &target))?;
@@ -327,15 +299,15 @@ impl LayerStore {
         Ok(())
     }
 
-    /// Takes a layer's name away at once. What it held is freed by whoever takes it from [`LayerStore::take_discarded`].
+    /// Moves a layer to the trash. The caller of [`LayerStore::take_discarded`] deletes its files later.
     ///
     /// # Errors
-    /// When it cannot be renamed. A layer that is not here is no error.
+    /// Fails if the rename fails. A missing layer is not an error.
     pub fn discard(&self, diff_id: &Digest) -> Result<(), LayerError> {
         let from = self.layers.join(diff_id.hex());
         self.mounts.end(&from).map_err(LayerError::io("unmount", &from))?;
         let trash = TempDir::with_prefix_in("layer-", &self.trash)
-            .map_err(LayerError::io("make a temporary directory in", &self.trash))?;
+            .map_err(LayerError::io("create a temporary directory in", &self.trash))?;
         match fs::rename(&from, trash.path()) {
             Ok(()) => {
                 self.discarded().push(trash.keep());
@@ -348,21 +320,22 @@ impl LayerStore {
     }
 
     fn discarded(&self) -> MutexGuard<'_, Vec<PathBuf>> {
-        // A panic elsewhere cannot leave this list half changed.
+        // Ignore poisoning: a panic cannot leave the list inconsistent.
         self.discarded.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The discarded layers that nobody frees yet: the caller does, by [`LayerStore::free`]. So nobody waits for, or stumbles
-    /// over, what another one frees.
-    #[must_use = "what is not freed takes space until the store is opened again"]
+    /// Claims the discarded layers, which the caller must pass to [`LayerStore::free`]. Each layer is claimed once, so
+    /// concurrent callers neither block nor race each other.
+    #[must_use = "layers that are not freed use disk space until the store is reopened"]
     pub fn take_discarded(&self) -> Vec<PathBuf> {
         std::mem::take(&mut self.discarded())
     }
 
-    /// Frees what discarded layers hold.
+    /// Deletes discarded layers.
     ///
     /// # Errors
-    /// When something cannot be removed. The rest is freed, and this is tried again with the next ones.
+    /// Fails if a layer cannot be removed. The others are still deleted, and the failed one is retried with the next
+    /// batch.
     pub fn free(&self, discarded: Vec<PathBuf>) -> Result<(), LayerError> {
         let mut outcome = Ok(());
         for path in discarded {
@@ -375,14 +348,14 @@ impl LayerStore {
     }
 }
 
-/// What is noted of a layer, if it is an image and if it is a directory. Earlier releases know only the second name. They fetch
-/// a layer again that is an image, and do not take its empty `root` for the layer.
+/// Names of the metadata file for EROFS layers and for directory layers. Older releases know only the second name, so
+/// they fetch an EROFS layer again instead of mistaking its empty `root` for the layer.
 const NOTES: [&str; 2] = ["image.json", "layer.json"];
 
-/// The name of a layer's image beside its `root`.
+/// File name of a layer's EROFS image, next to `root`.
 pub(super) const IMAGE: &str = "layer.erofs";
 
-/// Reads every file below a directory.
+/// Reads every file under a directory.
 fn read_all(root: &Path) -> Result<(), LayerError> {
     let mut left = vec![root.to_owned()];
     while let Some(directory) = left.pop() {
@@ -401,11 +374,11 @@ fn read_all(root: &Path) -> Result<(), LayerError> {
     Ok(())
 }
 
-/// Makes a layer that is about to get its name durable.
+/// Makes a layer durable before it is published.
 fn sync(layer: &Path) -> io::Result<()> {
     match fs::File::open(layer.join(IMAGE)) {
         Ok(image) => {
-            // Few files: the rest of the file system need not be waited for.
+            // There are only a few files, so fsync them instead of the whole file system.
             image.sync_all()?;
             fs::File::open(layer.join(NOTES[0]))?.sync_all()?;
             fs::File::open(layer)?.sync_all()
@@ -415,7 +388,7 @@ fn sync(layer: &Path) -> io::Result<()> {
     }
 }
 
-/// Identifies the file system of a layer.
+/// The file system UUID of a layer.
 fn uuid(diff_id: &Digest) -> [u8; 16] {
     let mut uuid = [0; 16];
     for (byte, digits) in uuid.iter_mut().zip(diff_id.hex().as_bytes().chunks(2)) {
@@ -429,7 +402,7 @@ fn now() -> (i64, u32) {
     (i64::try_from(passed.as_secs()).unwrap_or_default(), passed.subsec_nanos())
 }
 
-/// Hashes what is read through it.
+/// A reader that hashes the data passing through it.
 struct HashingReader<R> {
     reader: R,
     hasher: Hasher,

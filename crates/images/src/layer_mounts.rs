@@ -1,5 +1,5 @@
-//! Mounts of layers that are images. A layer is mounted before its first use and stays mounted until it is removed or the store is
-//! closed, so all containers share its pages in memory. Containers that run keep what they use.
+//! Mounts of EROFS layers. A layer is mounted on first use and stays mounted until it is removed or the store is
+//! closed, so all containers share its page cache. Running containers keep their mounts.
 
 use std::fs;
 use std::io;
@@ -10,16 +10,16 @@ use super::erofs::mount::{is_mounted, is_supported, mount_image, unmount, unmoun
 use super::layer::IMAGE;
 use stack_faults::crash_point;
 
-/// Which form new layers get.
+/// The storage format for new layers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LayerForm {
-    /// Directories. Only with all layers on one file system does overlayfs give inode numbers that are both stable and
-    /// small enough for 32-bit programs.
+    /// Plain directories. overlayfs provides inode numbers that are both stable and small enough for 32-bit programs
+    /// only if all layers are on one file system.
     #[default]
     #[serde(alias = "automatic")]
     Directories,
-    /// EROFS images where the host can mount them. They are written faster.
+    /// EROFS images, if the host can mount them. They are faster to write.
     Erofs,
 }
 
@@ -28,34 +28,34 @@ pub enum LayerForm {
 pub(super) struct Mounts {
     layers: PathBuf,
     form: LayerForm,
-    /// Whether this host can mount images. Tried when it is first asked.
+    /// Whether this host can mount EROFS images. Probed on first use.
     supported: OnceLock<bool>,
-    /// What SELinux takes the files of layers for.
+    /// The SELinux context for layer files.
     label: OnceLock<String>,
-    /// Held while something is mounted or unmounted. Whether anything was mounted.
+    /// Whether anything was ever mounted. The lock also serializes mounts and unmounts.
     used: Mutex<bool>,
 }
 
 impl Mounts {
-    /// For the layers in a directory. Unmounts what dead processes left, also of a probe in `unpacking`.
+    /// Manages mounts under `layers`. Unmounts leftovers from a crash, including a probe mount in `unpacking`.
     pub fn open(layers: PathBuf, unpacking: &Path, form: LayerForm) -> io::Result<Self> {
         unmount_below(&layers)?;
         unmount_below(unpacking)?;
         Ok(Self { layers, form, supported: OnceLock::new(), label: OnceLock::new(), used: Mutex::new(false) })
     }
 
-    /// Whether new layers are images. `directory` is where it is tried.
+    /// Whether new layers are stored as EROFS images. Probes for support in `directory`.
     pub fn makes_images(&self, directory: &Path) -> bool {
         self.form == LayerForm::Erofs && *self.supported.get_or_init(|| is_supported(directory))
     }
 
-    /// Sets the label of everything that is mounted from now on.
+    /// Sets the SELinux context for future mounts.
     pub fn set_label(&self, label: String) {
-        // A second one is the same.
+        // Later calls pass the same label.
         let _ = self.label.set(label);
     }
 
-    /// Mounts a layer, by the directory that it appears in, unless it is there. Other directories are left alone.
+    /// Mounts the layer whose mount point is `root`, unless it is already mounted. Ignores other directories.
     pub fn ensure(&self, root: &Path) -> io::Result<()> {
         let Some(home) = root.parent().filter(|home| home.parent() == Some(&self.layers)) else { return Ok(()) };
         let image = home.join(IMAGE);
@@ -71,7 +71,7 @@ impl Mounts {
         Ok(())
     }
 
-    /// Unmounts a layer, by its own directory.
+    /// Unmounts the layer stored in `home`.
     pub fn end(&self, home: &Path) -> io::Result<()> {
         let _turn = self.used.lock().unwrap_or_else(PoisonError::into_inner);
         let root = home.join("root");
@@ -84,7 +84,7 @@ impl Mounts {
         if std::mem::take(&mut *used)
             && let Err(error) = unmount_below(&self.layers)
         {
-            tracing::warn!(%error, "layers of images stay mounted");
+            tracing::warn!(%error, "could not unmount image layers");
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Images from registries, archives and root file systems, and snapshots for containers.
 //!
-//! `selection` and `tar_reader` are pure. `store` finds, tags and removes images; `pull`, `load` and `import` create them;
-//! `snapshot` has the writable directories of containers. Blobs, layers and records are written in this order, so a record never
-//! refers to incomplete data.
+//! `selection` and `tar_reader` are pure. `store` finds, tags and removes images; `pull`, `load` and `import` create
+//! them; `snapshot` manages the writable directories of containers. Blobs, layers and records are written in that
+//! order, so a record never refers to incomplete data.
 
 mod acl;
 mod arrivals;

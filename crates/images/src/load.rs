@@ -23,95 +23,69 @@ use stack_oci::document::{
 };
 use stack_oci::reference::{ParseReferenceError, Reference};
 
-/// The most files that an archive of images may hold.
+/// Maximum number of files in an image archive.
 const FILE_LIMIT: usize = 100_000;
-/// The most bytes of an archive's own documents.
+/// Maximum size of an archive's metadata files.
 const DOCUMENT_LIMIT: u64 = 16 << 20;
-/// How many links may lead from one of the archive's names to a file.
+/// Maximum number of links followed to resolve a name in the archive.
 const LINK_LIMIT: usize = 8;
-/// How many indexes may be nested.
+/// Maximum nesting depth of indexes.
 const NESTING_LIMIT: usize = 4;
-/// How many layers are unpacked at the same time.
+/// Number of layers unpacked concurrently.
 pub(super) const LAYERS_AT_ONCE: usize = 4;
 
-/// Why an archive could not be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
-    /// Reading it failed.
     #[error("cannot read the archive")]
     Read(#[source] io::Error),
-    /// It is no tar archive.
+    /// The input is not a tar archive.
     #[error("cannot read the archive: expected the output of `docker save` or `skopeo copy`")]
     Archive(#[from] TarError),
-    /// It holds no images.
-    #[error("the archive holds neither `index.json` nor `manifest.json`; a root file system is imported, not loaded")]
+    #[error(
+        "the archive contains neither `index.json` nor `manifest.json`; use import instead of load for a root file \
+         system"
+    )]
     NoImages,
-    /// It holds more files than any archive of images.
-    #[error("the archive holds more than {FILE_LIMIT} files; a root file system is imported, not loaded")]
+    #[error("the archive contains more than {FILE_LIMIT} files; use import instead of load for a root file system")]
     TooManyFiles,
-    /// One of its documents refers to a file that is missing.
-    #[error("the archive lacks `{name}`, to which its `{by}` refers")]
+    #[error("the archive is missing `{name}`, which `{by}` references")]
     MissingFile {
-        /// The missing file.
         name: String,
-        /// Who refers to it.
+        /// The document that references it.
         by: String,
     },
-    /// One of its own documents is not valid.
-    #[error("`{name}` of the archive is not valid")]
-    BadDocument {
-        /// Its name.
-        name: String,
-        /// The cause.
-        source: serde_json::Error,
-    },
-    /// A document is too large.
-    #[error("`{name}` of the archive has {bytes} bytes; at most {limit} are read")]
-    DocumentTooLarge {
-        /// Its name.
-        name: String,
-        /// How many it has.
-        bytes: u64,
-        /// How many it may have.
-        limit: u64,
-    },
-    /// A manifest or configuration is not usable.
+    #[error("`{name}` in the archive is invalid")]
+    BadDocument { name: String, source: serde_json::Error },
+    #[error("`{name}` in the archive is {bytes} bytes; the limit is {limit}")]
+    DocumentTooLarge { name: String, bytes: u64, limit: u64 },
+    /// A manifest or configuration is invalid.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// A name in the archive is none.
-    #[error("the archive gives an image a name that is none")]
+    #[error("the archive contains an invalid image name")]
     BadName(#[from] ParseReferenceError),
-    /// Indexes refer to indexes without end.
     #[error("the archive's indexes are nested too deeply")]
     TooNested,
-    /// A change of the configuration is not valid.
-    #[error("the image's configuration cannot be made: {problem}")]
-    BadChange {
-        /// The problem, for people.
-        problem: String,
-    },
-    /// A layer cannot be stored.
+    /// A requested configuration change is invalid.
+    #[error("cannot create the image configuration: {problem}")]
+    BadChange { problem: String },
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// Content cannot be stored.
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// The records cannot be written.
     #[error(transparent)]
     Records(#[from] RecordError),
-    /// The image is stored and cannot be read back.
+    /// The image was stored but cannot be read back.
     #[error(transparent)]
     Get(#[from] GetError),
-    /// The disk is full.
     #[error("the disk is full; free some space, for instance by removing unused images, and try again")]
     DiskFull,
-    /// The work was stopped because this program ends.
+    /// The process is shutting down.
     #[error("loading was interrupted")]
     Interrupted,
 }
 
 impl LoadError {
-    /// The same, told as a full disk if that is the cause.
+    /// Converts the error to `DiskFull` if that is the root cause.
     pub(super) fn told(self) -> Self {
         let is_full = match &self {
             Self::Layer(error) => error.is_disk_full(),
@@ -124,12 +98,13 @@ impl LoadError {
 }
 
 impl ImageStore {
-    /// Loads every image of an archive that runs on this host: an OCI image layout or a `docker save` archive, plain or
-    /// compressed by gzip or Zstandard. An image without a manifest gets one that is the same on every host.
+    /// Loads every image in an archive that can run on this host. Accepts an OCI image layout or a `docker save`
+    /// archive, either uncompressed or compressed with gzip or Zstandard. An image without a manifest gets a
+    /// deterministic one. Each returned image lists only the names given by the archive.
     ///
     /// # Errors
-    /// When the archive is damaged or holds no image for this host, or the disk refuses. Images that were complete
-    /// before stay. Of the names of each only those are answered that the archive gives it.
+    /// Fails if the archive is corrupt or has no image for this host, or on an I/O error. Images that were already
+    /// loaded are kept.
     pub async fn load(
         &self,
         reader: impl tokio::io::AsyncRead + Send + Unpin + 'static,
@@ -145,7 +120,8 @@ impl ImageStore {
     }
 }
 
-/// The outcome of a blocking reader and of what fed it: the feeder's error explains the reader's.
+/// Combines the results of a blocking reader and its feeder. The feeder's error takes precedence because it is the root
+/// cause.
 pub(super) fn finish<T>(
     pumped: io::Result<()>,
     outcome: Result<Result<T, LoadError>, tokio::task::JoinError>,
@@ -157,7 +133,7 @@ pub(super) fn finish<T>(
     }
 }
 
-/// The files of an archive, stored aside.
+/// An archive's files, spooled to temporary storage.
 struct Spool {
     files: HashMap<String, File>,
     links: HashMap<String, String>,
@@ -165,11 +141,11 @@ struct Spool {
 
 enum File {
     Stored(BlobAside),
-    /// Given its name in the store already.
+    /// Already committed to the store.
     Kept(Digest, u64),
 }
 
-/// One image of an archive, before its layers are unpacked.
+/// An image in an archive, before its layers are unpacked.
 struct Found {
     record: Record,
     names: Vec<String>,
@@ -196,7 +172,7 @@ impl Inner {
             None => None,
         };
         let found = match (spool.document("index.json")?, saved) {
-            // A layout has the manifests as they were made, so their digests are those of a registry.
+            // Prefer the OCI layout: it has the original manifests, so the digests match the registry's.
             (Some(text), saved) if spool.has("oci-layout") => {
                 self.found_in_layout(&mut spool, &mut lease, &text, saved)?
             }
@@ -211,7 +187,7 @@ impl Inner {
         };
         let mut images = Vec::new();
         for Found { record, mut names, indexes } in found {
-            // An archive may give one name in two places.
+            // An archive may list the same name twice.
             names.sort();
             names.dedup();
             self.unpack_stored(&record)?;
@@ -252,7 +228,7 @@ impl Inner {
                 return Err(LoadError::TooManyFiles);
             }
         }
-        // Whoever sends it may wait until all of it was read.
+        // Drain the input, because the sender may block until it is fully read.
         io::copy(&mut archive.into_inner(), &mut io::sink()).map_err(LoadError::Read)?;
         Ok(spool)
     }
@@ -272,7 +248,7 @@ impl Inner {
         let mut found: BTreeMap<Digest, Found> = BTreeMap::new();
         let mut refused = None;
         for descriptor in &index.manifests {
-            // Attestations and images of other platforms lie beside those for this host.
+            // The index may also list attestations and images for other platforms.
             let suits = descriptor.platform.as_ref().is_none_or(|platform| self.platform.suits(platform).is_some());
             if !suits {
                 refused.get_or_insert_with(|| choose(&index, &self.platform).err());
@@ -355,7 +331,7 @@ impl Inner {
                     Compression::None => (OCI_LAYER, digest, size),
                     Compression::Gzip => (OCI_LAYER_GZIP, digest, size),
                     Compression::Zstandard => (OCI_LAYER_ZSTD, digest, size),
-                    // No manifest can say so, and whoever pulls the image from a registry would not expect it.
+                    // Manifests have no media type for these formats, and registry clients would not expect them.
                     Compression::Bzip2 | Compression::Xz => {
                         let (digest, size) = self.decompressed(&digest)?;
                         lease.add(&digest);
@@ -378,7 +354,7 @@ impl Inner {
         Ok(Found { record, names, indexes: Vec::new() })
     }
 
-    /// Keeps the uncompressed form of a blob as well.
+    /// Stores an uncompressed copy of a blob.
     fn decompressed(&self, digest: &Digest) -> Result<(Digest, u64), LoadError> {
         let mut plain = decoder(self.blobs.open_blob(digest)?).map_err(LoadError::Read)?;
         let mut writer = self.blobs.writer()?;
@@ -387,7 +363,7 @@ impl Inner {
         Ok((self.blobs.commit(writer, None)?, bytes))
     }
 
-    /// Unpacks the layers of an image whose blobs are all here, several at a time.
+    /// Concurrently unpacks the layers of an image whose blobs are all stored.
     pub(super) fn unpack_stored(&self, record: &Record) -> Result<(), LoadError> {
         let mut seen = HashSet::new();
         let wanted: Vec<_> =
@@ -417,7 +393,7 @@ impl Inner {
 }
 
 impl Spool {
-    /// The true name of a file, through links.
+    /// Resolves links to the real file name.
     fn follow(&self, name: &str) -> String {
         let mut name = name.to_owned();
         for _ in 0..LINK_LIMIT {
@@ -454,7 +430,7 @@ impl Spool {
         Ok(Some(text))
     }
 
-    /// A document under its digest; its name must not lie.
+    /// Reads a document by digest and verifies its content.
     fn blob(&self, digest: &Digest, limit: u64, by: &str) -> Result<Vec<u8>, LoadError> {
         let name = blob_name(digest);
         let text = self.read(&name, limit)?.ok_or_else(|| missing(&name, by))?;
@@ -466,7 +442,7 @@ impl Spool {
         }
     }
 
-    /// Moves a file into the store. Under a name that is a digest it must be that content.
+    /// Moves a file into the store. If its name is a digest, the content must match.
     fn keep(&mut self, inner: &Inner, name: &str, by: &str) -> Result<(Digest, u64), LoadError> {
         let expected = name.strip_prefix("blobs/sha256/").and_then(|hex| Digest::from_hex(hex).ok());
         let name = self.follow(name);
@@ -483,7 +459,7 @@ impl Spool {
     }
 }
 
-/// The name that an OCI layout gives an image. A bare tag without a repository is no name.
+/// The image name from an OCI layout's annotations. A bare tag without a repository is ignored.
 fn layout_name(annotations: Option<&BTreeMap<String, String>>) -> Option<&str> {
     let annotations = annotations?;
     if let Some(name) = annotations.get("io.containerd.image.name") {
@@ -497,7 +473,7 @@ fn blob_name(digest: &Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
-/// A name of the archive without `.`, `..` and doubled slashes, relative to its top.
+/// Normalizes a path relative to the archive root, removing `.`, `..` and repeated slashes.
 fn resolved(directory: &str, name: &str) -> String {
     let mut parts: Vec<&str> = directory.split('/').filter(|part| !part.is_empty()).collect();
     if name.starts_with('/') {

@@ -1,18 +1,17 @@
 //! Pure. Maps file owners between a user namespace and the host.
 
-/// Who owns what nobody in the user namespace owns, as it is seen there.
+/// The overflow id, shown for owners that are not mapped in the user namespace.
 const NOBODY: u32 = 65_534;
-/// Lengths of a file's capabilities in `security.capability`, without and with the root that they are of, and where that
-/// and the revision stand (linux/capability.h). Everything is little-endian.
+/// Sizes of the `security.capability` xattr without and with a root id, and the matching revisions
+/// (linux/capability.h). All fields are little-endian.
 const PLAIN_LENGTH: usize = 20;
 const ROOTED_LENGTH: usize = 24;
 const PLAIN_REVISION: u32 = 0x0200_0000;
 const ROOTED_REVISION: u32 = 0x0300_0000;
 const REVISION_MASK: u32 = 0xff00_0000;
-/// The attribute.
 const CAPABILITY: &[u8] = b"security.capability";
 
-/// The ids of the host that a user namespace has, from 0 on.
+/// The range of host ids mapped into a user namespace, starting at id 0 inside it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Ids {
     first: u32,
@@ -20,42 +19,42 @@ struct Ids {
 }
 
 impl Ids {
-    /// The id in the user namespace of an id on the host.
+    /// Maps a host id to an id in the user namespace.
     fn inside(self, host: u32) -> Option<u32> {
         host.checked_sub(self.first).filter(|id| *id < self.count)
     }
 
-    /// The id on the host of an id in the user namespace.
+    /// Maps an id in the user namespace to a host id.
     fn on_host(self, inside: u32) -> Option<u32> {
         self.first.checked_add(inside).filter(|_| inside < self.count)
     }
 }
 
-/// How owners in an archive relate to those on the host.
+/// The mapping between owners in an archive and owners on the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Owners(Option<Ids>);
 
 impl Owners {
-    /// Those of a user namespace in which `first` is root and the `count` ids from there on are mapped.
+    /// The mapping for a user namespace with `count` ids, whose root is the host id `first`.
     #[must_use]
     pub fn shifted(first: u32, count: u32) -> Self {
         Self(Some(Ids { first, count }))
     }
 
-    /// An owner on the host, as it is seen in the container.
+    /// Maps a host owner to the owner seen in the container.
     #[must_use]
     pub fn seen_inside(self, id: u32) -> u32 {
         self.0.map_or(id, |ids| ids.inside(id).unwrap_or(NOBODY))
     }
 
-    /// An owner in the container, as it is on the host; `None`: the user namespace does not have it.
+    /// Maps a container owner to the host owner. `None` if the id is not mapped.
     #[must_use]
     pub fn on_host(self, id: u32) -> Option<u32> {
         self.0.map_or(Some(id), |ids| ids.on_host(id))
     }
 
-    /// An attribute of a file on the host, as an archive has it: capabilities that root of the container has given are given by
-    /// root.
+    /// Converts a host xattr to its archive form. Capabilities set by the container's root become plain root
+    /// capabilities.
     #[must_use]
     pub fn attribute_seen_inside(self, name: &[u8], value: Vec<u8>) -> Vec<u8> {
         let Some(ids) = self.0.filter(|_| name == CAPABILITY) else { return value };
@@ -69,7 +68,7 @@ impl Owners {
         }
     }
 
-    /// An attribute in an archive, as it is on the host.
+    /// Converts an archive xattr to its host form.
     #[must_use]
     pub fn attribute_on_host(self, name: &[u8], value: Vec<u8>) -> Vec<u8> {
         let Some(ids) = self.0.filter(|_| name == CAPABILITY) else { return value };
@@ -87,7 +86,7 @@ fn revision(value: &[u8]) -> Option<u32> {
     Some(u32::from_le_bytes(bytes) & REVISION_MASK)
 }
 
-/// The first 20 bytes with another revision and the same flags.
+/// The first 20 bytes with the revision replaced and the flags preserved.
 fn with_revision(value: &[u8], revision: u32) -> Vec<u8> {
     let flags = value.get(..4).and_then(|bytes| bytes.try_into().ok()).map_or(0, u32::from_le_bytes) & !REVISION_MASK;
     let rest = value.get(4..PLAIN_LENGTH).unwrap_or_default();
@@ -99,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn owners_are_seen_both_ways() {
+    fn owners_map_in_both_directions() {
         let owners = Owners::shifted(1_000_000, 65_536);
         assert_eq!(
             (owners.seen_inside(1_000_033), owners.seen_inside(0), owners.seen_inside(2_000_000)),
@@ -110,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn capabilities_are_of_whoever_is_root() {
+    fn capabilities_follow_the_namespace_root() {
         let owners = Owners::shifted(1_000_000, 65_536);
         // Effective, `cap_net_raw`.
         let plain = [&[1, 0, 0, 2, 0, 0x20, 0, 0][..], &[0; 12]].concat();

@@ -1,5 +1,5 @@
-//! Archives files and directories that an attacker may change at the same time. Each name is opened relative to an open
-//! directory, without following links, and the opened file is the one that is read.
+//! Archives files and directories that an attacker may be modifying concurrently. Each name is opened relative to an
+//! open directory without following symlinks, and all reads go through that file descriptor.
 
 use std::collections::HashMap;
 use std::ffi::{CStr, CString, OsStr};
@@ -20,38 +20,32 @@ use super::tar_writer::TarWriter;
 use super::unpack::{is_kept, is_kept_in_volume};
 use stack_oci::{Digest, Hasher};
 
-/// Deeper directories than that are refused: each that is open costs a descriptor.
+/// Maximum directory depth. Each level holds a file descriptor.
 const DEEPEST: usize = 256;
-/// How much is read at once, in bytes.
+/// Read chunk size in bytes.
 const PIECE: usize = 128 << 10;
 
-/// Why an archive could not be written.
 #[derive(Debug, thiserror::Error)]
 pub enum PackError {
-    /// The file system refused.
     #[error("cannot {action} `{}`", path.display())]
     Io {
-        /// What was attempted, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// On which path of the archive.
+        /// The path in the archive.
         path: PathBuf,
-        /// The answer.
         source: io::Error,
     },
-    /// A file became shorter.
-    #[error("`{}` became shorter while it was read: copy it again", path.display())]
+    #[error("`{}` shrank while being read: copy it again", path.display())]
     Shrunk {
-        /// Its path in the archive.
+        /// The path in the archive.
         path: PathBuf,
     },
-    /// Too many directories in each other.
-    #[error("the directories in `{}` are more than {DEEPEST} deep", path.display())]
+    #[error("`{}` has more than {DEEPEST} levels of nested directories", path.display())]
     Deep {
         /// The path in the archive.
         path: PathBuf,
     },
-    /// Whoever wanted the archive is gone.
-    #[error("the archive could not be written")]
+    #[error("could not write the archive")]
     Write(#[from] io::Error),
 }
 
@@ -66,52 +60,50 @@ fn shown(path: &[u8]) -> PathBuf {
     PathBuf::from(OsStr::from_bytes(path))
 }
 
-/// Whether an entry is written.
+/// Whether to include an entry in the archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
-    /// It is.
     Write,
-    /// It is not. Those below it may be.
+    /// Skip the entry, but still visit its children.
     Skip,
-    /// It is not, and neither is anything below it.
+    /// Skip the entry and everything under it.
     SkipAll,
 }
 
-/// Decides about entries, and may change their descriptions.
+/// A callback that filters entries and may modify their metadata.
 pub type Edit = Box<dyn FnMut(&mut Entry) -> Choice + Send>;
 
-/// Digests of files, by their descriptions. They include the extended attributes.
+/// A cache of file digests, keyed by stat data. The digests cover the extended attributes.
 pub trait FileDigests: Send {
-    /// The digest of a file that did not change since it was kept.
+    /// Returns the cached digest if the file has not changed.
     fn find(&mut self, status: &FileStat) -> Option<Digest>;
-    /// Keeps a digest. `began`: when the file was not read yet, by [`disk_time`].
+    /// Caches a digest. `began` is the [`disk_time`] just before the file was read.
     fn keep(&mut self, status: &FileStat, began: (i64, i64), digest: &Digest);
 }
 
-/// The time that a file gets which changes now: seconds since 1970, and nanoseconds.
+/// The timestamp that the file system would give a file modified now, in seconds and nanoseconds since the Unix epoch.
 #[must_use]
 pub fn disk_time() -> (i64, i64) {
     let clock = nix::time::clock_gettime(nix::time::ClockId::CLOCK_REALTIME_COARSE);
     clock.map_or((0, 0), |time| (time.tv_sec(), time.tv_nsec()))
 }
 
-/// Whether the files of a volume may change while they are read.
+/// Whether a volume's files may change while they are read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reading {
-    /// They do not.
     Still,
-    /// They may. A file that becomes shorter ends with zeros.
+    /// Files may change. A file that shrinks is padded with zeros.
     Live,
 }
 
-/// An archive that is being written.
+/// Writes files to a tar archive.
 pub struct Packer<W> {
-    /// Set for a volume: holes stay holes, and all attributes of file systems are written.
+    /// Set for a volume: holes are preserved and all file system xattrs are written.
     volume: Option<Reading>,
     edit: Option<Edit>,
     digests: Option<Box<dyn FileDigests>>,
     archive: TarWriter<W>,
-    /// Files with several names: what they are called in the archive.
+    /// The first archive path of each hard-linked file.
     seen: HashMap<(u64, u64), Vec<u8>>,
     buffer: Vec<u8>,
     owners: Owners,
@@ -137,75 +129,64 @@ impl<W: Write> Packer<W> {
         }
     }
 
-    /// The same with times in whole seconds, as committed layers have them. Parts of seconds would double the size of small files.
+    /// Starts an archive with whole-second timestamps, as used for committed layers. Subsecond timestamps would double
+    /// the size of small files.
     pub fn of_layer(writer: W) -> Self {
         Self { has_whole_seconds: true, ..Self::new(writer) }
     }
 
-    /// The same of a volume, with everything that its file system keeps.
+    /// Starts an archive of a volume, preserving all file system metadata.
     pub fn of_volume(writer: W, reading: Reading) -> Self {
         Self { volume: Some(reading), ..Self::into_archive(TarWriter::with_acls(writer)) }
     }
 
-    /// The same, of files whose owners in the archive are not those on the host.
+    /// Starts an archive that maps host owners through `owners`.
     pub fn with_owners(writer: W, owners: Owners) -> Self {
         Self { owners, ..Self::new(writer) }
     }
 
-    /// Writes times with nanoseconds.
+    /// Enables nanosecond timestamps.
     pub const fn keep_nanoseconds(&mut self) {
         self.has_whole_seconds = false;
     }
 
-    /// Following files do not become hard links to those written so far.
+    /// Prevents later files from being written as hard links to earlier ones.
     pub fn forget_hard_links(&mut self) {
         self.seen.clear();
     }
 
-    /// Sets what decides about the following entries.
+    /// Sets the filter for subsequent entries.
     pub fn edit(&mut self, edit: Edit) {
         self.edit = Some(edit);
     }
 
-    /// Writes digests instead of the content and attributes of files, for comparisons.
+    /// Writes digests instead of file content and xattrs, for comparisons.
     pub fn digests(&mut self, digests: Box<dyn FileDigests>) {
         self.digests = Some(digests);
     }
 
-    /// The archive, for entries that are no files of this host.
+    /// The underlying archive, for writing synthetic entries.
     pub const fn archive(&mut self) -> &mut TarWriter<W> {
         &mut self.archive
     }
 
-    /// Writes what a descriptor refers to (`O_PATH` will do), as `path`, and everything below it.
-    ///
-    /// # Errors
-    /// When it cannot be read, or nobody takes the archive.
+    /// Recursively archives the target of a file descriptor (`O_PATH` is sufficient) as `path`.
     pub fn tree(&mut self, found: BorrowedFd<'_>, path: &[u8]) -> Result<(), PackError> {
         self.node(found, path, true, 0)
     }
 
-    /// Writes what a descriptor refers to, as `path`, and nothing below it.
-    ///
-    /// # Errors
-    /// When it cannot be read, or nobody takes the archive.
+    /// Archives the target of a file descriptor as `path`, without its children.
     pub fn one(&mut self, found: BorrowedFd<'_>, path: &[u8]) -> Result<(), PackError> {
         self.node(found, path, false, 0)
     }
 
-    /// Writes everything in a directory, but not the directory.
-    ///
-    /// # Errors
-    /// When it cannot be read, or nobody takes the archive.
+    /// Archives the contents of a directory, but not the directory itself.
     pub fn contents(&mut self, directory: BorrowedFd<'_>, prefix: &[u8]) -> Result<(), PackError> {
         let directory = reopened(directory, OFlag::O_DIRECTORY).map_err(PackError::io("open", prefix))?;
         self.below(&directory, prefix, 0)
     }
 
-    /// Writes an empty file, as markers in layers are.
-    ///
-    /// # Errors
-    /// When nobody takes the archive.
+    /// Writes an empty file, such as a whiteout marker.
     pub fn marker(&mut self, path: Vec<u8>) -> Result<(), PackError> {
         let entry = Entry {
             path,
@@ -223,10 +204,7 @@ impl<W: Write> Packer<W> {
         Ok(self.archive.entry(&entry)?)
     }
 
-    /// Ends the archive.
-    ///
-    /// # Errors
-    /// When nobody takes it.
+    /// Finishes the archive.
     pub fn finish(self) -> Result<W, PackError> {
         Ok(self.archive.finish()?)
     }
@@ -240,7 +218,7 @@ impl<W: Write> Packer<W> {
             let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
             match openat(directory, name.as_c_str(), flags, Mode::empty()) {
                 Ok(found) => self.node(found.as_fd(), &path, true, depth + 1)?,
-                // Removed in the meantime.
+                // Removed concurrently.
                 Err(nix::errno::Errno::ENOENT) => {}
                 Err(errno) => return Err(PackError::io("open", &path)(errno)),
             }
@@ -257,7 +235,7 @@ impl<W: Write> Packer<W> {
             libc::S_IFCHR => Kind::CharacterDevice,
             libc::S_IFBLK => Kind::BlockDevice,
             libc::S_IFIFO => Kind::Fifo,
-            // A socket means nothing to anybody else; archives have no such entries.
+            // Skip sockets, which tar cannot represent.
             _ => return Ok(()),
         };
         let mut entry = described(&status, kind, path, self.owners);
@@ -327,13 +305,13 @@ impl<W: Write> Packer<W> {
     fn content(&mut self, file: &mut File, entry: &Entry, path: &[u8]) -> Result<(), PackError> {
         let whole = [Segment { offset: 0, length: entry.size }];
         for segment in entry.segments.as_deref().unwrap_or(&whole) {
-            // The search for holes moved the position.
+            // Scanning for holes moved the file offset.
             if self.volume.is_some() {
                 let sought = file.seek(SeekFrom::Start(segment.offset));
                 sought.map_err(|source| PackError::Io { action: "read", path: shown(path), source })?;
             }
             if self.volume == Some(Reading::Live) {
-                // The archive has the promised length, whatever becomes of the file.
+                // Pad with zeros so that the entry matches its header size even if the file shrinks.
                 let mut padded = io::Read::chain(&mut *file, io::repeat(0));
                 copy(&mut padded, segment.length, path, &mut self.buffer, &mut self.archive)?;
             } else {
@@ -343,7 +321,7 @@ impl<W: Write> Packer<W> {
         Ok(())
     }
 
-    /// The digest of the content and attributes of a file, which is read only if it changed.
+    /// The digest of a file's content and xattrs. The file is read only if it has changed.
     fn digest(&mut self, found: BorrowedFd<'_>, status: &FileStat, path: &[u8]) -> Result<Digest, PackError> {
         if let Some(digest) = self.digests.as_mut().and_then(|digests| digests.find(status)) {
             return Ok(digest);
@@ -372,7 +350,7 @@ fn readable(found: BorrowedFd<'_>, path: &[u8]) -> Result<OwnedFd, PackError> {
     file.map_err(PackError::io("open", path))
 }
 
-/// Copies as many bytes as the file had when it was looked at, also where it grows.
+/// Copies exactly the size reported by stat, even if the file has grown.
 fn copy(
     file: &mut impl io::Read,
     size: u64,
@@ -414,7 +392,7 @@ fn described(status: &FileStat, kind: Kind, path: &[u8], owners: Owners) -> Entr
     }
 }
 
-/// A readable descriptor of the very thing that an `O_PATH` descriptor refers to, whatever its name means by now.
+/// Reopens an `O_PATH` descriptor for reading. It yields the same file even if the path has since changed.
 fn reopened(found: BorrowedFd<'_>, more: OFlag) -> nix::Result<OwnedFd> {
     let path = format!("/proc/self/fd/{}", found.as_raw_fd());
     open(path.as_str(), OFlag::O_RDONLY | OFlag::O_CLOEXEC | more, Mode::empty())
@@ -433,7 +411,7 @@ fn names(directory: &OwnedFd) -> nix::Result<Vec<CString>> {
             found.push(entry.file_name().to_owned());
         }
     }
-    // The same files give the same archive.
+    // Sort to make the archive deterministic.
     found.sort();
     Ok(found)
 }
@@ -447,7 +425,7 @@ fn joined(prefix: &[u8], name: &[u8]) -> Vec<u8> {
     path
 }
 
-/// Attributes of layers and copies.
+/// Whether an xattr is portable enough to include in layers and copies.
 fn means_something_elsewhere(name: &[u8]) -> bool {
     is_kept(name) && !name.starts_with(b"trusted.")
 }
@@ -473,9 +451,9 @@ fn attributes(
             continue;
         }
         let mut value = vec![0_u8; 64 << 10];
-        // SAFETY: `name` ends with a zero byte and `value` is writable for its length.
+        // SAFETY: `name` is NUL-terminated and `value` is writable for its length.
         let read = unsafe { libc::fgetxattr(file.as_raw_fd(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
-        // One that was removed in the meantime is none.
+        // Skip xattrs that were removed concurrently.
         let Ok(read) = usize::try_from(read) else { continue };
         value.truncate(read);
         found.insert(name.to_bytes().to_vec(), owners.attribute_seen_inside(name.to_bytes(), value));
@@ -492,7 +470,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_is_written_in_order_and_no_link_is_followed() {
+    fn tree_is_written_in_order_without_following_symlinks() {
         let place = tempfile::tempdir().unwrap();
         let root = place.path().join("top");
         fs::create_dir_all(root.join("deep")).unwrap();
@@ -531,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_deep_is_named() {
+    fn too_deep_tree_reports_its_path() {
         let place = tempfile::tempdir().unwrap();
         let mut at = OwnedFd::from(File::open(place.path()).unwrap());
         for _ in 0..=DEEPEST + 1 {

@@ -1,4 +1,4 @@
-//! Other hosts of the cluster as sources of an image. An image reaches many hosts with one download from its registry.
+//! Peer-to-peer image distribution within the cluster, so that many hosts need only one download from the registry.
 
 use std::io;
 use std::net::SocketAddr;
@@ -17,108 +17,104 @@ use super::store::{ImageStore, Inner};
 use super::stream::{ChannelWriter, channel};
 use crate::content::store::ContentError;
 
-/// The most hosts that are tried for one blob.
+/// Maximum number of peers tried per blob.
 const MOST_HOSTS: usize = 16;
 
-/// A blob of an image. The image is the manifest or index that a task is pinned to.
+/// A requested blob. `image` is the manifest or index that a task is pinned to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Wanted {
-    /// The image.
     pub image: Digest,
-    /// The blob.
     pub blob: Digest,
 }
 
-/// Another host.
+/// Another host in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its identity.
     pub id: String,
-    /// Its address.
     pub address: SocketAddr,
 }
 
-/// The place to get a blob from.
+/// Where to fetch a blob from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Source {
-    /// A host that has it, or is receiving it.
+    /// A peer that has the blob or is downloading it.
     Peer(Peer),
-    /// The registry: this host fetches it for the others.
+    /// This host fetches it from the registry on behalf of the others.
     Registry,
-    /// No host that is up has it, and no registry ever had it.
+    /// No live host has the blob, and it never came from a registry.
     Nowhere(String),
 }
 
-/// The end of a transfer.
+/// The result of a transfer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
-    /// The blob is here.
+    /// The blob is stored locally.
     Received,
     /// The registry did not send it.
     Failed,
-    /// These hosts sent other content.
+    /// These peers sent corrupt content.
     WrongContent(Vec<Peer>),
 }
 
-/// The content of a blob from some position on.
+/// The content of a blob, starting at an offset.
 pub type PeerStream = BoxStream<'static, io::Result<Bytes>>;
 
-/// The other hosts of the cluster.
+/// Access to the other hosts in the cluster.
 pub trait Peers: Send + Sync + 'static {
-    /// The place to get a blob from. Hosts in `passed` did not send it.
+    /// Picks a source for a blob. `passed` lists the peers that already failed.
     fn source<'a>(&'a self, wanted: &'a Wanted, passed: &'a [Peer]) -> BoxFuture<'a, Source>;
 
-    /// Reads a blob from a host.
+    /// Streams a blob from a peer.
     fn open<'a>(&'a self, peer: &'a Peer, wanted: &'a Wanted, from: u64) -> BoxFuture<'a, io::Result<PeerStream>>;
 
-    /// A transfer has ended.
+    /// Reports the result of a transfer.
     fn ended(&self, wanted: &Wanted, outcome: Outcome);
 }
 
-/// The sender of a blob.
+/// The sources that sent a blob.
 #[derive(Debug, Default)]
 pub(super) struct Senders {
-    /// Hosts that sent a part.
+    /// Peers that sent part of it.
     pub peers: Vec<Peer>,
-    /// The registry or mirror that sent the end.
+    /// The registry or mirror that sent the last part.
     pub endpoint: Option<usize>,
 }
 
-/// Excluded senders of a blob.
+/// Sources to skip for a blob.
 #[derive(Debug, Default)]
 pub(super) struct Passed {
     peers: Vec<Peer>,
-    /// Mirrors before this one.
+    /// Mirrors before this index are skipped.
     endpoint: usize,
 }
 
-/// The places that a pull gets content from.
+/// The sources that a pull can fetch from.
 pub(super) struct Sources<'a> {
     pub session: Session<'a>,
     cluster: Option<(Arc<dyn Peers>, Digest)>,
-    /// The registry is not asked.
+    /// Never contact the registry.
     is_offline: bool,
-    /// Blobs that are here, until the image has a record: other hosts find them by this.
+    /// Keeps finished blobs visible to peers until the image has a record.
     received: Mutex<Vec<Arc<Arrival>>>,
 }
 
 impl<'a> Sources<'a> {
-    /// `image`: the digest that a task is pinned to. `None`: the registry alone.
+    /// `image` is the digest that a task is pinned to. With `None`, only the registry is used.
     pub fn new(session: Session<'a>, peers: Option<&Arc<dyn Peers>>, image: Option<&Digest>, is_offline: bool) -> Self {
         Self { session, cluster: peers.cloned().zip(image.cloned()), is_offline, received: Mutex::default() }
     }
 
-    /// Whether the registry may be asked.
+    /// Fails if the registry must not be contacted.
     fn allows_registry(&self, digest: &Digest) -> Result<(), PullError> {
         if self.is_offline { Err(nowhere(digest, "no host has it".to_owned())) } else { Ok(()) }
     }
 
-    /// The image that other hosts may read with this pull.
+    /// The image that peers may read during this pull.
     pub fn shared_image(&self) -> Option<&Digest> {
         self.cluster.as_ref().map(|(_, image)| image)
     }
 
-    /// A manifest, an index or a configuration. It is stored at once, so that other hosts can have it.
+    /// Fetches a manifest, index or configuration, and stores it immediately so that peers can read it.
     pub async fn document(
         &self,
         inner: &Inner,
@@ -155,7 +151,9 @@ impl<'a> Sources<'a> {
                     return Ok(content);
                 }
                 Ok(_) => told_wrong(peers.as_ref(), &wanted, vec![peer.clone()]),
-                Err(error) => tracing::debug!(%error, host = peer.id, %digest, "a host did not send a document"),
+                Err(error) => {
+                    tracing::debug!(%error, host = peer.id, %digest, "could not fetch a document from a peer")
+                }
             }
             passed.push(peer);
         }
@@ -171,13 +169,13 @@ impl<'a> Sources<'a> {
         answer
     }
 
-    /// A blob is in the store. Other hosts can read it from now on.
+    /// Keeps a stored blob available to peers.
     pub fn keep(&self, arrival: Arc<Arrival>) {
         arrival.complete();
         self.received.lock().unwrap_or_else(PoisonError::into_inner).push(arrival);
     }
 
-    /// Sends a layer's bytes, exactly `size` of them, from other hosts, and else from the registry. The receiver verifies the
+    /// Streams exactly `size` bytes of a layer from peers, falling back to the registry. The receiver verifies the
     /// digest.
     pub async fn transfer(
         &self,
@@ -208,10 +206,10 @@ impl<'a> Sources<'a> {
                         writer.finish().await;
                         return (senders, Ok(()));
                     }
-                    // The receiver failed and says why itself.
+                    // The receiver failed and reports its own error.
                     Ok(false) => return (senders, Err(PullError::Interrupted)),
                     Err(error) => {
-                        tracing::info!(%error, host = peer.id, %digest, done, size, "a host stopped sending a layer; continuing elsewhere");
+                        tracing::info!(%error, host = peer.id, %digest, done, size, "a peer stopped sending a layer; resuming from another source");
                     }
                 }
                 tried.push(peer);
@@ -229,7 +227,7 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// The name of a sender in errors.
+    /// The source's name for error messages.
     pub fn shown(&self, senders: &Senders) -> String {
         match (senders.endpoint, senders.peers.first()) {
             (Some(at), _) => self.session.shown(at),
@@ -238,7 +236,7 @@ impl<'a> Sources<'a> {
         }
     }
 
-    /// Excludes the senders of wrong content. False if there is nobody else to ask.
+    /// Excludes the sources that sent corrupt content. Returns false if no other source remains.
     pub fn pass_over(&self, digest: &Digest, senders: &Senders, passed: &mut Passed) -> bool {
         if let Some((peers, image)) = self.cluster.as_ref().filter(|_| !senders.peers.is_empty()) {
             let wanted = Wanted { image: image.clone(), blob: digest.clone() };
@@ -251,7 +249,7 @@ impl<'a> Sources<'a> {
         passed.endpoint < self.session.endpoints()
     }
 
-    /// Tells the cluster that a layer is here, or cannot be had.
+    /// Reports to the cluster whether a layer was fetched.
     pub fn ended(&self, digest: &Digest, arrival: Option<Arc<Arrival>>, is_here: bool) {
         if let Some(arrival) = arrival.filter(|_| is_here) {
             self.keep(arrival);
@@ -269,7 +267,7 @@ fn nowhere(digest: &Digest, reason: String) -> PullError {
 
 fn told_wrong(peers: &dyn Peers, wanted: &Wanted, senders: Vec<Peer>) {
     for peer in &senders {
-        tracing::warn!(host = peer.id, address = %peer.address, digest = %wanted.blob, "a host sent wrong content; it is not asked again for it");
+        tracing::warn!(host = peer.id, address = %peer.address, digest = %wanted.blob, "a peer sent corrupt content; skipping it for this blob");
     }
     peers.ended(wanted, Outcome::WrongContent(senders));
 }
@@ -286,7 +284,7 @@ async fn read_document(peers: &dyn Peers, peer: &Peer, wanted: &Wanted, limit: u
     Ok(content)
 }
 
-/// Receives from one host until the layer is complete. False if nobody takes it any more.
+/// Downloads the rest of a layer from one peer. Returns false if the receiver was dropped.
 async fn receive(
     peers: &dyn Peers,
     peer: &Peer,
@@ -300,7 +298,7 @@ async fn receive(
         let piece = piece?;
         *done += piece.len() as u64;
         if let Some(size) = size.filter(|size| *done > *size) {
-            // The receiver sees that it is not the layer.
+            // The receiver will detect the digest mismatch.
             *done = size;
             return Ok(writer.send(piece).await);
         }
@@ -313,12 +311,12 @@ async fn receive(
 }
 
 impl ImageStore {
-    /// Gets images of tasks from other hosts from now on.
+    /// Enables fetching task images from peers.
     pub fn share_with(&self, peers: Arc<dyn Peers>) {
         *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = Some(peers);
     }
 
-    /// This host has left its cluster.
+    /// Disables peer transfers after this host leaves its cluster.
     pub fn stop_sharing(&self) {
         *self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
@@ -327,13 +325,13 @@ impl ImageStore {
         self.inner.peers.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Gets a blob of an image from other hosts alone, and stores it. It is not unpacked. Pin or lease it first. `bytes` is its
-    /// length, where that is known.
+    /// Fetches a blob from peers only and stores it without unpacking. Pin or lease it first. `bytes` is its size, if
+    /// known.
     ///
     /// # Errors
-    /// When no host sends it, or it cannot be stored.
+    /// Fails if no peer sends the blob or it cannot be stored.
     pub async fn copy_from_peers(&self, image: &Digest, blob: &Digest, bytes: Option<u64>) -> Result<(), PullError> {
-        let alone = || nowhere(blob, "this host is in no cluster".to_owned());
+        let alone = || nowhere(blob, "this host is not in a cluster".to_owned());
         let peers = self.peers().ok_or_else(alone)?;
         let wanted = Wanted { image: image.clone(), blob: blob.clone() };
         let arrival = Arc::new(self.inner.arrivals.begin(image, blob));
@@ -358,7 +356,7 @@ impl ImageStore {
                     return Ok(());
                 }
                 (Err(error), _) => {
-                    tracing::info!(%error, host = peer.id, digest = %wanted.blob, "a host did not send a copy")
+                    tracing::info!(%error, host = peer.id, digest = %wanted.blob, "could not copy a blob from a peer")
                 }
                 (Ok(_), Err(StoreFailure::WrongDigest { .. })) => {
                     told_wrong(peers.as_ref(), &wanted, vec![peer.clone()]);
@@ -370,11 +368,11 @@ impl ImageStore {
         Err(nowhere(blob, "no host sent it".to_owned()))
     }
 
-    /// For another host: a blob of an image from a position on, also while it is still received. `None` if this host does not
-    /// have it as a part of that image. `belongs`: it is known to be one.
+    /// Serves a blob to a peer from an offset, even while it is still downloading. Returns `None` if this host does not
+    /// have the blob as part of that image. `belongs` means that the caller already knows it is part of the image.
     ///
     /// # Errors
-    /// When the records or the blob cannot be read.
+    /// Fails if the records or the blob cannot be read.
     pub async fn read_for_peer(
         &self,
         wanted: &Wanted,

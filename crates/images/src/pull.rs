@@ -29,60 +29,59 @@ use stack_oci::document::{
 use stack_oci::reference::{DEFAULT_TAG, Reference};
 use stack_oci::{Digest, Platform};
 
-/// How many indexes may be nested.
+/// Maximum nesting depth of indexes.
 const NESTING_LIMIT: usize = 4;
 
-/// What a pull is at.
+/// A progress event of a pull.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PullProgress {
-    /// The name means this manifest (for an index, the one chosen for this host).
+    /// The name resolved to this manifest (for an index, the one selected for this host).
     Resolved {
-        /// The manifest.
         digest: Digest,
-        /// Bytes of all its layers, as they are transferred.
+        /// Total compressed size of its layers.
         total_bytes: u64,
     },
-    /// A layer was here already.
+    /// The layer already exists locally.
     Present {
-        /// The layer, as it is transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
     },
-    /// A layer is coming.
+    /// The layer is downloading.
     Transferred {
-        /// The layer, as it is transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
-        /// How much of it came, in bytes.
+        /// Bytes received so far.
         bytes: u64,
-        /// How much there is, in bytes.
+        /// Total size in bytes.
         total_bytes: u64,
     },
-    /// A layer is here, verified and unpacked.
+    /// The layer is verified and unpacked.
     Unpacked {
-        /// The layer, as it was transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
     },
 }
 
-/// The places that a pull may ask.
+/// The sources that a pull may use.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// The registry alone.
+    /// Only the registry.
     Registry,
-    /// Other hosts of the cluster alone.
+    /// Only peers in the cluster.
     Cluster,
-    /// Other hosts of the cluster, then the registry.
+    /// Peers first, then the registry.
     Everywhere,
 }
 
-/// Hears what a pull is at.
+/// Callback for pull progress.
 pub type Progress<'a> = &'a (dyn Fn(PullProgress) + Send + Sync);
 
 impl ImageStore {
-    /// What a name means at present: the digest of its manifest, or of its index where it has several platforms. A name
-    /// that pins a digest means that, without asking.
+    /// Resolves a name to the current digest of its manifest, or of its index for a multi-platform image. A name that
+    /// includes a digest resolves without a request.
     ///
     /// # Errors
-    /// When the registry cannot be reached, does not have it or does not allow it.
+    /// Fails if the registry is unreachable, does not have the image or denies access.
     pub async fn resolve(&self, reference: &Reference, credentials: Option<&Credentials>) -> Result<Digest, PullError> {
         if let Some(digest) = reference.digest() {
             return Ok(digest.clone());
@@ -95,10 +94,10 @@ impl ImageStore {
         }
     }
 
-    /// The manifest of a name for another platform than that of this host.
+    /// Resolves a name to the manifest for a platform other than this host's.
     ///
     /// # Errors
-    /// If the registry does not have it, or has no image for the platform.
+    /// Fails if the registry does not have the image for that platform.
     pub async fn resolve_platform(
         &self,
         reference: &Reference,
@@ -114,7 +113,7 @@ impl ImageStore {
         Err(PullError::TooNested { what: reference.to_string() })
     }
 
-    /// The manifest for a platform in an index that this host has. None if it has no such index.
+    /// Looks up the manifest for a platform in a locally stored index. `None` if the index is not stored.
     #[must_use]
     pub fn listed_platform(&self, index: &Digest, platform: &Platform) -> Option<Digest> {
         let text = self.read_blob(index, MANIFEST_LIMIT).ok()?;
@@ -122,18 +121,18 @@ impl ImageStore {
         choose(&index, platform).ok().map(|chosen| chosen.digest.clone())
     }
 
-    /// Whether a registry takes a name and a password.
+    /// Verifies credentials against a registry.
     ///
     /// # Errors
-    /// When it does not, or cannot be reached.
+    /// Fails if the registry rejects them or is unreachable.
     pub async fn login(&self, registry: &str, credentials: &Credentials) -> Result<(), PullError> {
         Session::of_registry(&self.inner.registries, registry, Some(credentials)).check().await
     }
 
-    /// At most `limit` images that a registry finds by a term: the registry whose name the term begins with, or Docker Hub.
+    /// Searches for at most `limit` images. Uses the registry that prefixes the term, or Docker Hub.
     ///
     /// # Errors
-    /// When it cannot be reached, offers no search or does not allow it.
+    /// Fails if the registry is unreachable, does not support search or denies access.
     pub async fn search(
         &self,
         term: &str,
@@ -143,10 +142,10 @@ impl ImageStore {
         search(&self.inner.registries, term, limit, credentials).await
     }
 
-    /// The manifest or index that a name means at present, as the registry has it, with its digest. Nothing is stored.
+    /// Fetches the raw manifest or index for a name, with its digest, without storing it.
     ///
     /// # Errors
-    /// When the registry cannot be reached, does not have it or does not allow it.
+    /// Fails if the registry is unreachable, does not have the image or denies access.
     pub async fn manifest(
         &self,
         reference: &Reference,
@@ -158,10 +157,10 @@ impl ImageStore {
         session.manifest(&asked).await
     }
 
-    /// A document that the manifest of an image names by its digest.
+    /// Fetches a document that an image manifest references by digest.
     ///
     /// # Errors
-    /// When it is no digest, or the registry does not have it or does not allow it.
+    /// Fails if the digest is invalid, or the registry does not have the document or denies access.
     pub async fn document(
         &self,
         reference: &Reference,
@@ -173,10 +172,10 @@ impl ImageStore {
         Session::new(&self.inner.registries, reference, credentials).blob(&digest, CONFIGURATION_LIMIT).await
     }
 
-    /// The tags of a repository, in order.
+    /// Lists the tags of a repository, sorted.
     ///
     /// # Errors
-    /// When the registry cannot be reached, does not have it or does not allow it.
+    /// Fails if the registry is unreachable, does not have the repository or denies access.
     pub async fn tags(
         &self,
         reference: &Reference,
@@ -189,13 +188,12 @@ impl ImageStore {
         Ok(tags)
     }
 
-    /// Fetches an image for this host's platform, or only notes the name where all of it is here. A pinned image that is
-    /// here is answered at once and without a network.
+    /// Pulls an image for this host's platform, or just records the name if the image is already stored. A stored image
+    /// pinned by digest is returned without network access.
     ///
     /// # Errors
-    /// When the registry cannot be reached, does not have it, does not allow it, or sends something else; when the
-    /// image cannot run here; when the disk refuses. Layers that were complete stay until the next removal, so that
-    /// another try is shorter.
+    /// Fails if the registry is unreachable, does not have the image, denies access or sends the wrong content, if the
+    /// image cannot run here, or on an I/O error. Completed layers are kept until the next removal to speed up a retry.
     pub async fn pull(
         &self,
         reference: &Reference,
@@ -210,11 +208,8 @@ impl ImageStore {
         Ok(image)
     }
 
-    /// The same for an image that a task is pinned to, by its digest. Other hosts of the cluster are asked for its content
-    /// before the registry, and can read it from here while it comes.
-    ///
-    /// # Errors
-    /// As for `pull`.
+    /// Like `pull`, for an image that a task is pinned to by digest. Peers are tried before the registry, and can read
+    /// the content from this host while it downloads.
     pub async fn pull_for_task(
         &self,
         reference: &Reference,
@@ -227,7 +222,7 @@ impl ImageStore {
         Ok(image)
     }
 
-    /// Gets the parts of a pinned image that are missing here, although it has a record.
+    /// Fetches the missing parts of a pinned image that already has a record.
     pub(super) async fn pull_anew(
         &self,
         reference: &Reference,
@@ -236,7 +231,7 @@ impl ImageStore {
         self.pull_untold(reference, credentials, Reach::Everywhere, true, &|_| ()).await.map_err(PullError::told)
     }
 
-    /// `anew`: also what has a record is looked at part by part.
+    /// With `anew`, every part is checked even if the image has a record.
     async fn pull_untold(
         &self,
         reference: &Reference,
@@ -262,7 +257,7 @@ impl ImageStore {
                 (digest.clone(), sources.document(&self.inner, digest, MANIFEST_LIMIT, true).await?)
             }
             None => {
-                // The short question first: often the answer is that nothing changed.
+                // Try a cheap HEAD request first, since the tag is often unchanged.
                 if let Some(digest) = current(session, tag).await?
                     && let Some(image) = self.note_names(reference, &digest).await?
                 {
@@ -297,8 +292,8 @@ impl ImageStore {
         let parsed = parse_configuration(&manifest.config.digest, &config, manifest.layers.len())?;
         let architecture = parsed.document.architecture().to_string();
         if architecture != self.inner.platform.architecture && architecture != "unknown" {
-            // A single image without an index is what was asked for; emulation may run it.
-            tracing::warn!(%reference, architecture, "the image is for another architecture than this host's");
+            // Without an index this is the image that was requested, and it may run under emulation.
+            tracing::warn!(%reference, architecture, "the image architecture does not match this host");
         }
         let diff_ids = parsed.diff_ids;
         let record = Record {
@@ -308,7 +303,7 @@ impl ImageStore {
             diff_ids,
             origin: Origin::Registry,
         };
-        // Before anything is looked for: what is found here stays here.
+        // Take the lease before checking for existing content, so that it cannot be collected afterwards.
         lease.add_record(&record);
 
         let mut seen = HashSet::new();
@@ -319,10 +314,10 @@ impl ImageStore {
             .filter(|(layer, diff_id)| seen.insert((layer.digest.clone(), (*diff_id).clone())))
             .collect();
         if sources.shared_image().is_some() {
-            // Hosts that begin at the same moment fetch different layers for each other.
+            // Shuffle so that hosts pulling at the same time fetch different layers and can share them.
             wanted.shuffle(&mut rand::rng());
         }
-        // Each behind a pointer of its own type: the compiler cannot see otherwise that all of them may change threads.
+        // Box the futures, because the compiler cannot otherwise prove that they are `Send`.
         let fetches: Vec<BoxFuture<'_, Result<(), PullError>>> = wanted
             .into_iter()
             .map(|(layer, diff_id)| self.fetch_layer(&sources, layer, diff_id, progress).boxed())
@@ -351,22 +346,22 @@ impl ImageStore {
         tokio::task::spawn_blocking(commit).await.map_err(|_| PullError::Interrupted)?
     }
 
-    /// If an image is here, notes the name that it was asked for by.
+    /// Records the requested name if the image is already stored.
     async fn note_names(&self, reference: &Reference, digest: &Digest) -> Result<Option<Image>, PullError> {
         let (inner, names, digest) = (Arc::clone(&self.inner), names(reference, digest), digest.clone());
         let note = move || {
             let mut records = inner.records.all()?;
             let manifest = match select(&records, digest.as_str()) {
-                // A configuration's digest is no answer here: registries do not know it as an image.
+                // Do not match by config digest, because registries do not treat it as an image reference.
                 Ok(selected) if digest == selected.manifest || records.indexes.contains_key(&digest) => {
                     selected.manifest
                 }
                 _ => return Ok(None),
             };
             let Some(record) = records.images.get(&manifest).cloned() else { return Ok(None) };
-            // An image that cannot be read is fetched again rather than answered.
+            // Pull an unreadable image again instead of returning it.
             if let Err(error) = inner.assemble(&records, &record) {
-                tracing::warn!(error = &error as &dyn std::error::Error, "a damaged image is fetched again");
+                tracing::warn!(error = &error as &dyn std::error::Error, "pulling a corrupt image again");
                 return Ok(None);
             }
             if names.iter().any(|name| records.names.get(name) != Some(&manifest)) {
@@ -385,7 +380,7 @@ impl ImageStore {
         diff_id: &Digest,
         progress: Progress<'_>,
     ) -> Result<(), PullError> {
-        // Before it is asked who has it: others may be sent here at once.
+        // Register before asking for a source, because peers may be directed here immediately.
         let arrival = sources.shared_image().map(|image| self.inner.arrivals.begin(image, &layer.digest)).map(Arc::new);
         let lock = self.inner.locks.of(diff_id);
         let held = lock.lock_owned().await;
@@ -412,7 +407,7 @@ impl ImageStore {
                     self.transfer_layer(sources, layer, diff_id, (&passed, &arrival), &mut held, progress).await;
                 match outcome {
                     Ok(()) => break,
-                    // What mirrors and other hosts send need not be true; the next place is asked.
+                    // Mirrors and peers may send corrupt content, so try the next source.
                     Err(PullError::DigestMismatch { .. })
                         if sources.pass_over(&layer.digest, &senders, &mut passed) => {}
                     Err(error) => {
@@ -427,7 +422,7 @@ impl ImageStore {
         Ok(())
     }
 
-    /// One pass over a layer, which is unpacked if a diff id is given. Returns its senders, too.
+    /// Makes one attempt to download a layer, and unpacks it if a diff id is given. Also returns the sources used.
     async fn transfer_layer(
         &self,
         sources: &Sources<'_>,
@@ -441,7 +436,7 @@ impl ImageStore {
         let (inner, blob, diff_id) = (Arc::clone(&self.inner), layer.digest.clone(), diff_id.cloned());
         let arrival = arrival.clone();
         let guard = held.take();
-        // The lock goes with the work: if this future is dropped, the work still ends before another begins.
+        // Move the lock into the blocking task, so that it is held until the task ends even if this future is dropped.
         let store = tokio::task::spawn_blocking(move || {
             let outcome = inner.store_layer(reader, &blob, diff_id.as_ref(), arrival.as_deref());
             (outcome, guard)
@@ -463,7 +458,7 @@ impl ImageStore {
                 let registry = sources.shown(&senders);
                 Err(PullError::DigestMismatch { registry, expected: layer.digest.clone(), actual })
             }
-            // The receiver went first: its reason counts.
+            // The receiver failed first, so report its error.
             (Ok(()) | Err(PullError::Interrupted), Err(StoreFailure::Other(error))) => Err(error),
             (Err(error), _) => Err(error),
         };
@@ -471,17 +466,17 @@ impl ImageStore {
     }
 }
 
-/// What a tag means at present; nothing where the registry does not answer this question but only gives the manifest.
+/// Resolves a tag with a HEAD request. `None` if the registry only supports fetching the manifest.
 pub(super) async fn current(session: &Session<'_>, tag: &str) -> Result<Option<Digest>, PullError> {
     match session.head_manifest(tag).await {
         Err(error @ PullError::Registry { .. }) if !error.is_retryable() => Ok(None),
-        // The registry explains its limit in a body, which only GET has.
+        // The registry explains its rate limit in the response body, which requires a GET.
         Err(error) if error.is_prompt_rate_limit() => Ok(None),
         answer => answer,
     }
 }
 
-/// Why a layer that came was not stored.
+/// Why a downloaded layer was not stored.
 pub(super) enum StoreFailure {
     WrongDigest { actual: Digest },
     Other(PullError),
@@ -494,7 +489,7 @@ impl<E: Into<PullError>> From<E> for StoreFailure {
 }
 
 impl Inner {
-    /// Keeps a layer as it comes, and unpacks it where a diff id is given.
+    /// Stores a layer as it downloads, and unpacks it if a diff id is given.
     pub(super) fn store_layer(
         &self,
         reader: ChannelReader,
@@ -508,7 +503,7 @@ impl Inner {
         }
         let mut tee = Tee { reader, writer, write_error: None, arrival };
         let unpacked = diff_id.map(|diff_id| self.layers.unpack(&mut tee, diff_id));
-        // To its end even if it cannot be unpacked: then it matters whether it is what was promised.
+        // Read to EOF even if unpacking failed, to find out whether the cause is a digest mismatch.
         let drained = io::copy(&mut tee, &mut io::sink());
         if let Some(error) = tee.write_error {
             let full = if is_disk_full(&error) { PullError::DiskFull } else { LayerError::from_write(error).into() };
@@ -530,24 +525,24 @@ impl Inner {
     }
 }
 
-/// Writes aside what is read through it.
+/// A reader that copies the data to a blob writer.
 struct Tee<'a> {
     reader: ChannelReader,
     writer: BlobWriter,
     write_error: Option<io::Error>,
-    /// Told of every part.
+    /// Notified of each chunk.
     arrival: Option<&'a Arrival>,
 }
 
 impl Read for Tee<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.write_error.is_some() {
-            return Err(io::Error::other("the received data could not be stored"));
+            return Err(io::Error::other("could not store the received data"));
         }
         let count = self.reader.read(buffer)?;
         if let Err(error) = self.writer.write_all(&buffer[..count]) {
             self.write_error = Some(error);
-            return Err(io::Error::other("the received data could not be stored"));
+            return Err(io::Error::other("could not store the received data"));
         }
         if let Some(arrival) = self.arrival {
             arrival.received(self.writer.bytes());
@@ -556,7 +551,7 @@ impl Read for Tee<'_> {
     }
 }
 
-/// The names under which a pulled image is recorded: by its tag, and by what was asked for.
+/// The names to record for a pulled image: its tag and the requested digest.
 fn names(reference: &Reference, asked: &Digest) -> Vec<String> {
     reference.tagged_name().into_iter().chain([format!("{}@{asked}", reference.name())]).collect()
 }

@@ -1,4 +1,4 @@
-//! Pushes images: missing layers, several at a time, then the configuration, then the manifest.
+//! Pushes images: first the missing layers (concurrently), then the configuration, then the manifest.
 
 use std::sync::Arc;
 
@@ -17,92 +17,79 @@ use stack_oci::Digest;
 use stack_oci::document::{Document, DocumentError, MANIFEST_LIMIT, OCI_MANIFEST, parse_document};
 use stack_oci::reference::Reference;
 
-/// How many other repositories of a registry are asked for a layer.
+/// Maximum number of other repositories to try for a cross-repository mount.
 const OTHERS: usize = 3;
 
-/// What a push is at.
+/// A progress event of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PushProgress {
-    /// A layer will be looked at.
+    /// The layer is queued.
     Preparing {
-        /// The layer, as it is transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
     },
-    /// The registry has it in this repository.
+    /// The layer already exists in the repository.
     Present {
-        /// The layer, as it is transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
     },
-    /// The registry had it in another repository.
+    /// The layer was mounted from another repository.
     Mounted {
-        /// The layer, as it is transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
-        /// Which repository.
         from: String,
     },
-    /// It is on its way.
+    /// The layer is uploading.
     Transferred {
-        /// The layer, as it is transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
-        /// How much of it went, in bytes.
+        /// Bytes sent so far.
         bytes: u64,
-        /// How much there is, in bytes.
+        /// Total size in bytes.
         total_bytes: u64,
     },
-    /// The registry has it now.
+    /// The upload has finished.
     Pushed {
-        /// The layer, as it is transferred.
+        /// The digest of the compressed layer.
         layer: Digest,
     },
 }
 
-/// What the registry has now.
+/// The result of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Pushed {
-    /// The tag.
     pub tag: String,
-    /// Of the manifest.
+    /// The manifest digest.
     pub digest: Digest,
-    /// The manifest's length in bytes.
+    /// The manifest size in bytes.
     pub bytes: u64,
 }
 
-/// Why an image could not be pushed.
 #[derive(Debug, thiserror::Error)]
 pub enum PushError {
-    /// No image has this name.
     #[error("tag does not exist: {name}")]
-    NoSuchTag {
-        /// Its name.
-        name: String,
-    },
-    /// No image has a name of this repository.
+    NoSuchTag { name: String },
+    /// No local image is tagged with this repository.
     #[error("An image does not exist locally with the tag: {name}")]
-    NoSuchRepository {
-        /// Its name.
-        name: String,
-    },
-    /// A name with a digest cannot be given.
+    NoSuchRepository { name: String },
     #[error("cannot push a digest reference")]
     Pinned,
-    /// The records cannot be read.
     #[error(transparent)]
     Records(#[from] RecordError),
-    /// The image's content cannot be read.
-    #[error("the image is damaged; remove it and fetch it again")]
+    /// The image content cannot be read.
+    #[error("the image is corrupt; remove it and fetch it again")]
     Content(#[from] ContentError),
-    /// The image's manifest cannot be understood.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// The registry does not take it.
+    /// The registry rejected the push.
     #[error(transparent)]
     Registry(#[from] PullError),
-    /// The work was stopped because this program ends.
+    /// The process is shutting down.
     #[error("pushing was interrupted")]
     Interrupted,
 }
 
-/// An image that is to be pushed under a tag.
+/// An image to push under a tag.
 struct Work {
     tag: String,
     digest: Digest,
@@ -113,10 +100,10 @@ struct Work {
 }
 
 impl ImageStore {
-    /// Pushes the image of a name, or, with `all`, the images of all tags of its repository.
+    /// Pushes the named image or, with `all`, every tag of its repository.
     ///
     /// # Errors
-    /// When there is no such image, or the registry cannot be reached or does not take it.
+    /// Fails if there is no such image, or the registry is unreachable or rejects the push.
     pub async fn push(
         &self,
         reference: &Reference,
@@ -125,7 +112,7 @@ impl ImageStore {
         progress: &(dyn Fn(PushProgress) + Send + Sync),
     ) -> Result<Vec<Pushed>, PushError> {
         let (store, name) = (self.clone(), reference.clone());
-        // Held until all is done: what is being pushed is not removed meanwhile.
+        // Hold the lease so that the content is not removed during the push.
         let (works, records, _lease) = tokio::task::spawn_blocking(move || store.to_push(&name, all))
             .await
             .map_err(|_| PushError::Interrupted)??;
@@ -194,12 +181,12 @@ impl ImageStore {
         let mut layers = work.layers.clone();
         layers.sort();
         layers.dedup();
-        // The topmost first, as clients show them.
+        // Top layer first, the order in which clients display them.
         layers.sort_by_key(|layer| std::cmp::Reverse(work.layers.iter().position(|other| other == layer)));
         for layer in &layers {
             progress(PushProgress::Preparing { layer: layer.clone() });
         }
-        // Each behind a pointer of its own type: the compiler cannot see otherwise that all of them may change threads.
+        // Box the futures, because the compiler cannot otherwise prove that they are `Send`.
         let transfers: Vec<BoxFuture<'_, Result<(), PushError>>> = layers
             .into_iter()
             .map(|layer| self.push_layer(session, layer, others(records, reference, &work.layers), progress).boxed())
@@ -254,14 +241,14 @@ impl ImageStore {
     }
 }
 
-/// The name without its tag, as people write it.
+/// The short form of the name, without its tag.
 fn repository(reference: &Reference) -> String {
     let familiar = reference.familiar();
     let tag = reference.tag().map(|tag| format!(":{tag}"));
     tag.and_then(|tag| familiar.strip_suffix(&tag).map(str::to_owned)).unwrap_or(familiar)
 }
 
-/// Other repositories of the same registry that images here are known by, and the layers that they have of these.
+/// Other repositories on the same registry that local images are tagged with, and which of `layers` each one has.
 fn others(records: &Records, reference: &Reference, layers: &[Digest]) -> Vec<(String, Vec<Digest>)> {
     let mut found: Vec<(String, Vec<Digest>)> = Vec::new();
     for (name, manifest) in &records.names {

@@ -1,5 +1,5 @@
-//! Records and names of images, in one redb file. A record is written after all data that it refers to, in one transaction with
-//! its names. Readers get a copy from memory.
+//! Image records and names, stored in one redb file. A record is written after all the data it references, in the same
+//! transaction as its names. Reads are served from an in-memory cache.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -15,35 +15,27 @@ use stack_oci::Digest;
 const IMAGES: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("images");
 /// `registry/repository:tag` or `registry/repository@digest` -> manifest digest.
 const NAMES: TableDefinition<'_, &str, &str> = TableDefinition::new("names");
-/// Index digest -> the digest of the manifest that was chosen from it for this host.
+/// Index digest -> digest of the manifest selected from it for this host.
 const INDEXES: TableDefinition<'_, &str, &str> = TableDefinition::new("indexes");
-/// Name of a pin -> `Pin` as JSON.
+/// Pin name -> `Pin` as JSON.
 const PINS: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("pins");
 
-/// Why the records could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum RecordError {
-    /// The database refused.
     #[error("cannot {action} the image records")]
     Database {
-        /// What was attempted, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// Its answer.
         source: Box<redb::Error>,
     },
-    /// The content of images cannot be synced.
-    #[error("cannot sync the content of images")]
+    #[error("cannot sync image content to disk")]
     Sync(#[source] std::io::Error),
-    /// A record cannot be understood.
-    #[error("the record of image `{key}` is damaged; remove the image and fetch it again")]
-    Damaged {
-        /// Under which key it lies.
-        key: String,
-    },
+    #[error("the record of image `{key}` is corrupt; remove the image and fetch it again")]
+    Damaged { key: String },
 }
 
 impl RecordError {
-    /// The database was refusing everything already.
+    /// Whether the database was already unusable because of an earlier I/O error.
     fn is_of_an_earlier_one(&self) -> bool {
         matches!(self, Self::Database { source, .. } if matches!(**source, redb::Error::PreviousIo))
     }
@@ -59,57 +51,54 @@ fn failed<E: Into<redb::Error>>(action: &'static str) -> impl FnOnce(E) -> Recor
 pub enum Origin {
     /// Pulled from a registry.
     Registry,
-    /// From an archive of images.
+    /// Loaded from an image archive.
     Loaded,
-    /// Made of a root file system's archive.
+    /// Imported from a root file system archive.
     Imported,
-    /// Made of a container.
+    /// Committed from a container.
     Committed,
 }
 
-/// One image, as it is kept.
+/// The stored record of an image.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Record {
-    /// Its manifest.
     pub manifest: Digest,
-    /// Its configuration.
     pub config: Digest,
-    /// The layers as they were transferred, lowest first.
+    /// Digests of the compressed layers, bottom first.
     pub layers: Vec<Digest>,
-    /// The same layers uncompressed, as they lie unpacked.
+    /// Digests of the uncompressed layers, in the same order.
     pub diff_ids: Vec<Digest>,
-    /// Where it came from first.
+    /// Where the image originally came from.
     pub origin: Origin,
 }
 
-/// Begins the names of the pins of pushed content. A digest follows.
+/// Name prefix for the pins of pushed content, followed by a digest.
 pub const UPLOAD_PIN: &str = "upload/";
 
-/// Blobs that stay although no image of this host needs them: copies for the cluster, and uploads without a manifest yet.
+/// Blobs that are kept even though no local image references them: cluster replicas, and uploads that have no manifest
+/// yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pin {
-    /// The blobs.
     pub blobs: BTreeSet<Digest>,
-    /// When it was written, in seconds since 1970.
+    /// Time of the last write, in Unix seconds.
     pub at: u64,
-    /// The image of a build step, which stays with the pin.
+    /// The build step image that this pin keeps alive.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub step: Option<Step>,
 }
 
-/// The image of a build step. Only its digest finds it, and no list has it.
+/// The image of a build step. It can be looked up only by digest and is never listed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Step {
-    /// The image.
     pub image: Record,
-    /// What made it, for people.
+    /// Human-readable description of the step.
     pub description: String,
-    /// Bytes of its own layer, packed and unpacked.
+    /// Size of the step's own layer, compressed plus unpacked.
     pub bytes: u64,
 }
 
-/// Everything that is recorded.
+/// All records.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Records {
     /// By manifest digest.
@@ -123,18 +112,18 @@ pub struct Records {
 }
 
 impl Records {
-    /// The names of an image, in order.
+    /// The names of an image, sorted.
     pub fn names_of<'a>(&'a self, manifest: &'a Digest) -> impl Iterator<Item = &'a str> {
         self.names.iter().filter(move |(_, target)| *target == manifest).map(|(name, _)| name.as_str())
     }
 
-    /// The image with this text as the digest of its manifest, if a build step made it.
+    /// The build step image whose manifest digest is `text`.
     pub fn step(&self, text: &str) -> Option<&Record> {
         let mut steps = self.pins.values().filter_map(|pin| pin.step.as_ref());
         steps.find(|step| step.image.manifest.as_str() == text).map(|step| &step.image)
     }
 
-    /// The indexes that an image was chosen from.
+    /// The indexes that an image was selected from.
     pub fn indexes_of<'a>(&'a self, manifest: &'a Digest) -> impl Iterator<Item = &'a Digest> {
         self.indexes.iter().filter(move |(_, target)| *target == manifest).map(|(index, _)| index)
     }
@@ -149,7 +138,7 @@ impl Records {
         self.images.get(manifest).is_some_and(is_in)
     }
 
-    /// What every image and pin needs, for garbage collection.
+    /// The content referenced by each image and pin, for garbage collection.
     #[must_use]
     pub fn links(&self) -> Vec<ImageLinks> {
         let pinned = self.pins.values().map(|pin| {
@@ -170,38 +159,38 @@ impl Records {
     }
 }
 
-/// The database of one host. Cloning is cheap.
+/// A host's record database. Cheap to clone.
 ///
-/// After a write that failed the database refuses everything until it is opened again, which the next one to use it does.
+/// After a failed write the database rejects all operations until it is reopened, which happens on next use.
 #[derive(Clone)]
 pub struct RecordStore {
     path: PathBuf,
-    /// `None`: something failed, and it is to be opened again.
+    /// `None` after a failure, until the database is reopened.
     database: Arc<RwLock<Option<Database>>>,
     memory: Arc<Mutex<Memory>>,
-    /// Held during a change, so that memory has all changes in the order of the file.
+    /// Serializes changes, so that the cache applies them in the same order as the file.
     changing: Arc<Mutex<()>>,
     deferred: Arc<Deferred>,
 }
 
 #[derive(Default)]
 struct Memory {
-    /// The records with the pins below. None if they must be read.
+    /// Cached records, including the unwritten pins. `None` if they must be reloaded.
     known: Option<Arc<Records>>,
     /// Pins that are not in the file yet.
     unwritten: BTreeMap<String, Pin>,
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Every change is whole, so a panic elsewhere leaves the value whole.
+    // Ignore poisoning: a panic cannot leave the value inconsistent.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl RecordStore {
-    /// Opens the records, or makes them.
+    /// Opens or creates the database.
     ///
     /// # Errors
-    /// When the file cannot be made, is damaged, or another process has it open.
+    /// Fails if the file cannot be created, is corrupt, or is open in another process.
     pub fn open(path: &Path, deferred: Arc<Deferred>) -> Result<Self, RecordError> {
         let database = Database::create(path).map_err(failed("open"))?;
         let transaction = database.begin_write().map_err(failed("open"))?;
@@ -219,10 +208,10 @@ impl RecordStore {
         })
     }
 
-    /// Does something with the database, and opens it again first where that is needed.
+    /// Runs `work` on the database, reopening it first if necessary.
     fn with<T>(&self, work: impl Fn(&Database) -> Result<T, RecordError>) -> Result<T, RecordError> {
         let mut outcome = self.try_with(&work);
-        // What failed before this came, while others read.
+        // Retry if the failure was caused by an earlier operation that ran concurrently with readers.
         if outcome.as_ref().is_err_and(RecordError::is_of_an_earlier_one) {
             outcome = self.try_with(&work);
         }
@@ -230,7 +219,7 @@ impl RecordStore {
     }
 
     fn try_with<T>(&self, work: impl Fn(&Database) -> Result<T, RecordError>) -> Result<T, RecordError> {
-        // The database keeps itself whole whatever happens to who uses it.
+        // Ignore poisoning: the database stays consistent if a caller panics.
         let opened = self.database.read().unwrap_or_else(PoisonError::into_inner);
         let opened = if opened.is_some() {
             opened
@@ -239,28 +228,28 @@ impl RecordStore {
             let mut database = self.database.write().unwrap_or_else(PoisonError::into_inner);
             if database.is_none() {
                 *database = Some(Database::open(&self.path).map_err(failed("open"))?);
-                tracing::info!(path = %self.path.display(), "the image records are open again");
+                tracing::info!(path = %self.path.display(), "reopened the image records");
             }
             drop(database);
             self.database.read().unwrap_or_else(PoisonError::into_inner)
         };
-        // Another one's work may have failed again in between; the next try opens it.
+        // Another caller may have failed in the meantime. The next attempt reopens the database.
         let Some(database) = opened.as_ref() else {
             return Err(failed("open")(redb::Error::PreviousIo));
         };
         let outcome = work(database);
         drop(opened);
         if matches!(outcome, Err(RecordError::Database { .. })) {
-            // Its lock on the file goes with it.
+            // Dropping the database releases its file lock.
             *self.database.write().unwrap_or_else(PoisonError::into_inner) = None;
         }
         outcome
     }
 
-    /// Everything at one moment.
+    /// Returns a consistent snapshot of all records.
     ///
     /// # Errors
-    /// When the database cannot be read or a record is damaged.
+    /// Fails if the database cannot be read or a record is corrupt.
     pub fn all(&self) -> Result<Arc<Records>, RecordError> {
         if let Some(known) = &locked(&self.memory).known {
             return Ok(Arc::clone(known));
@@ -277,11 +266,8 @@ impl RecordStore {
         Ok(records)
     }
 
-    /// Records an image, its names and the indexes that lead to it, at once and durably. What a name meant before, it
-    /// means no more.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
+    /// Atomically and durably records an image, its names and the indexes that resolve to it. Existing names are moved
+    /// to this image.
     pub fn put(&self, record: &Record, names: &[String], indexes: &[Digest]) -> Result<(), RecordError> {
         let apply = |records: &mut Records| {
             records.images.entry(record.manifest.clone()).or_insert_with(|| record.clone());
@@ -291,10 +277,7 @@ impl RecordStore {
         self.change(|transaction| put(transaction, record, names, indexes), apply)
     }
 
-    /// Takes names away, and images with the indexes that lead to them, at once and durably.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
+    /// Atomically and durably removes names, and images along with their indexes.
     pub fn remove(&self, names: &[String], images: &[Digest]) -> Result<(), RecordError> {
         let apply = |records: &mut Records| {
             records.names.retain(|name, target| !names.contains(name) && !images.contains(target));
@@ -304,10 +287,7 @@ impl RecordStore {
         self.change(|transaction| remove(transaction, names, images), apply)
     }
 
-    /// Writes a pin, or replaces it, and removes others, at once and durably.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
+    /// Atomically and durably adds or replaces one pin and removes others.
     pub fn change_pins(&self, added: Option<(&str, &Pin)>, removed: &[String]) -> Result<(), RecordError> {
         let apply = |records: &mut Records| {
             removed.iter().for_each(|name| _ = records.pins.remove(name));
@@ -319,10 +299,10 @@ impl RecordStore {
         self.change(|transaction| change_pins(transaction, added, removed), apply)
     }
 
-    /// Writes a pin, or replaces it. It is in the file after the next change, or after [`Self::settle`].
+    /// Adds or replaces a pin in memory. It is persisted by the next change or by [`Self::settle`].
     ///
     /// # Errors
-    /// When the other records cannot be read.
+    /// Fails if the other records cannot be read.
     pub fn pin_later(&self, name: &str, pin: Pin) -> Result<(), RecordError> {
         self.all()?;
         let mut memory = locked(&self.memory);
@@ -333,10 +313,7 @@ impl RecordStore {
         Ok(())
     }
 
-    /// Writes what is only in memory, durably.
-    ///
-    /// # Errors
-    /// When the database cannot be written.
+    /// Persists pending in-memory changes.
     pub fn settle(&self) -> Result<(), RecordError> {
         if locked(&self.memory).unwritten.is_empty() {
             return Ok(());
@@ -344,7 +321,7 @@ impl RecordStore {
         self.change(|_| Ok(()), |_| ())
     }
 
-    /// Changes the file, and then memory. Pins that waited are in the same transaction.
+    /// Updates the file and then the cache. Pending pins are written in the same transaction.
     fn change(
         &self,
         write: impl Fn(&WriteTransaction) -> Result<(), RecordError>,
@@ -352,7 +329,7 @@ impl RecordStore {
     ) -> Result<(), RecordError> {
         let _changing = locked(&self.changing);
         let waiting = locked(&self.memory).unwritten.clone();
-        // A record is only in the file if its content is on the disk.
+        // Content must be durable before its record is written.
         self.deferred.settle().map_err(RecordError::Sync)?;
         let written = self.with(|database| {
             let transaction = database.begin_write().map_err(failed("write"))?;
@@ -369,7 +346,7 @@ impl RecordStore {
                 apply(Arc::make_mut(known));
             }
         } else {
-            // The file decides.
+            // Invalidate the cache, because the file is the source of truth.
             memory.known = None;
         }
         written
@@ -410,7 +387,7 @@ fn put(
 ) -> Result<(), RecordError> {
     let mut images = transaction.open_table(IMAGES).map_err(failed("write"))?;
     let known = images.get(record.manifest.as_str()).map_err(failed("write"))?.is_some();
-    // The first origin stays.
+    // Keep the original origin.
     if !known {
         let text = serde_json::to_vec(record).map_err(|_| RecordError::Damaged { key: record.manifest.to_string() })?;
         images.insert(record.manifest.as_str(), text.as_slice()).map_err(failed("write"))?;

@@ -1,4 +1,5 @@
-//! Writes images to an archive: an OCI image layout with the `manifest.json` of `docker save`, for old and new readers.
+//! Writes images to an archive: an OCI image layout plus the `manifest.json` of `docker save`, so that both old and new
+//! tools can read it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _, Write};
@@ -15,35 +16,25 @@ use stack_oci::Digest;
 use stack_oci::document::{CONFIGURATION_LIMIT, OCI_MANIFEST, parse_document};
 use stack_oci::reference::Reference;
 
-/// Why images could not be saved.
 #[derive(Debug, thiserror::Error)]
 pub enum SaveError {
-    /// A name leads to no image.
     #[error(transparent)]
     Select(#[from] SelectError),
-    /// The records cannot be read.
     #[error(transparent)]
     Records(#[from] RecordError),
-    /// Its content cannot be read.
-    #[error("image {manifest} is damaged; remove it and fetch it again")]
-    Damaged {
-        /// The manifest.
-        manifest: Digest,
-        /// The cause.
-        source: ContentError,
-    },
-    /// The archive cannot be written.
-    #[error("the archive could not be written")]
+    #[error("image {manifest} is corrupt; remove it and fetch it again")]
+    Damaged { manifest: Digest, source: ContentError },
+    #[error("could not write the archive")]
     Write(#[from] io::Error),
 }
 
-/// One image of an archive, with the names that it has there.
+/// An image in an archive, with its names there.
 struct Entry {
     record: Record,
     names: BTreeSet<String>,
 }
 
-/// Images that are being saved; while it is there, nothing of them is removed.
+/// Images being saved. Their content is leased until this is dropped.
 pub struct Saving {
     store: ImageStore,
     entries: BTreeMap<Digest, Entry>,
@@ -51,11 +42,11 @@ pub struct Saving {
 }
 
 impl ImageStore {
-    /// Looks up the images to save: by a name, with that name; by an identifier, without any; by a repository's name without
-    /// a tag, all its tags.
+    /// Looks up the images to save. A tagged name saves the image with that name, an id saves it without a name, and a
+    /// repository without a tag saves all its tags.
     ///
     /// # Errors
-    /// When a name leads to no image.
+    /// Fails if a name matches no image.
     pub fn saving(&self, names: &[String]) -> Result<Saving, SaveError> {
         let records = self.inner.records.all()?;
         let mut entries: BTreeMap<Digest, Entry> = BTreeMap::new();
@@ -69,7 +60,7 @@ impl ImageStore {
             entry.names.extend(name);
         };
         for text in names {
-            // A name that is parsed has a tag always.
+            // Check the raw string, because parsing adds a default tag.
             let has_tag = text.contains('@') || text.rsplit('/').next().is_some_and(|last| last.contains(':'));
             let whole = text.parse::<Reference>().ok().filter(|_| !has_tag);
             let of_repository: Vec<(&String, &Digest)> = records
@@ -91,10 +82,10 @@ impl ImageStore {
         Ok(Saving { store: self.clone(), entries, _lease: lease })
     }
 
-    /// The image of a pin, which gets these names in the archive.
+    /// Selects a pin's image, to be saved under `names`.
     ///
     /// # Errors
-    /// If there is no such pin.
+    /// Fails if there is no such pin.
     pub fn saving_step(&self, pin: &str, names: &[Reference]) -> Result<Saving, SaveError> {
         let records = self.inner.records.all()?;
         let record = records.pins.get(pin).and_then(|pin| pin.step.as_ref()).map(|step| &step.image);
@@ -111,7 +102,7 @@ impl Saving {
     /// Writes the archive. Blocking.
     ///
     /// # Errors
-    /// When content is damaged or the archive cannot be written.
+    /// Fails if content is corrupt or the archive cannot be written.
     pub fn write(self, to: impl Write) -> Result<(), SaveError> {
         let mut tar = tar::Builder::new(to);
         let mut written = BTreeSet::new();
@@ -188,7 +179,7 @@ impl Saving {
     }
 }
 
-/// A header without anything of this host or moment, so that the same images give the same archive.
+/// A header without host-specific data or timestamps, so that the archive is reproducible.
 pub(super) fn header(kind: tar::EntryType, mode: u32, size: u64) -> tar::Header {
     let mut header = tar::Header::new_ustar();
     header.set_entry_type(kind);

@@ -1,4 +1,4 @@
-//! Pure. Finds the image for a text, and the effects of its removal.
+//! Pure. Resolves a name or id to an image, and plans its removal.
 
 use std::str::FromStr as _;
 
@@ -6,50 +6,40 @@ use super::records::{Record, Records};
 use stack_oci::Digest;
 use stack_oci::reference::{ParseReferenceError, Reference};
 
-/// How many candidates an error names.
+/// Maximum number of candidates listed in an error.
 const SHOWN: usize = 8;
 
-/// Why a text leads to no image.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SelectError {
-    /// Nothing has this name or digest.
+    /// No image has this name or digest.
     #[error("there is no image `{text}` on this host")]
-    Missing {
-        /// The text as it was given.
-        text: String,
-    },
-    /// The beginning of several identifiers.
-    #[error("`{text}` is the beginning of several images' identifiers: {}; give more digits", candidates.join(", "))]
+    Missing { text: String },
+    /// The prefix matches several ids.
+    #[error("`{text}` matches several image ids: {}; give more digits", candidates.join(", "))]
     Ambiguous {
-        /// The text as it was given.
         text: String,
-        /// The identifiers that begin so, at most eight.
+        /// Up to eight matching ids.
         candidates: Vec<String>,
     },
     /// Neither a name nor a digest.
-    #[error("`{text}` names no image")]
-    BadName {
-        /// The text as it was given.
-        text: String,
-        /// The cause.
-        source: ParseReferenceError,
-    },
+    #[error("`{text}` is not a valid image reference")]
+    BadName { text: String, source: ParseReferenceError },
 }
 
-/// An image, and how the text named it.
+/// A resolved image and the name that matched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Selected {
-    /// The image's manifest.
+    /// The manifest digest.
     pub manifest: Digest,
-    /// The recorded name that was given; nothing where a digest or identifier was.
+    /// The matching recorded name. `None` if the image was selected by digest or id.
     pub name: Option<String>,
 }
 
-/// Finds an image by a digest (of its manifest, of an index that it was chosen from, of its configuration), by a name
-/// with tag or digest, or by the first digits of its configuration's or manifest's digest, in this order.
+/// Finds an image by trying, in order: a digest (of its manifest, index or configuration), a name with a tag or digest,
+/// and a prefix of its configuration or manifest digest.
 ///
 /// # Errors
-/// When there is none or more than one.
+/// Fails if no image or more than one image matches.
 pub fn select(records: &Records, text: &str) -> Result<Selected, SelectError> {
     let missing = || SelectError::Missing { text: text.chars().take(300).collect() };
     let by_digest = |digest: &Digest| {
@@ -69,7 +59,7 @@ pub fn select(records: &Records, text: &str) -> Result<Selected, SelectError> {
         Err(source) => return Err(SelectError::BadName { text: text.chars().take(300).collect(), source }),
     };
     if let Some(digest) = reference.digest() {
-        // The digest decides; the name must be one that the image is known by.
+        // The digest selects the image, but the repository must be one of its names.
         let manifest = by_digest(digest).ok_or_else(missing)?;
         let name = format!("{}@{digest}", reference.name());
         return match records.names.get(&name) {
@@ -90,7 +80,7 @@ fn by_prefix(records: &Records, text: &str, hex: &str) -> Result<Selected, Selec
     Ok(Selected { manifest, name: None })
 }
 
-/// The one image whose configuration or manifest is meant.
+/// The single image whose configuration or manifest digest matches.
 fn one_of(records: &Records, text: &str, is_meant: impl Fn(&Digest) -> bool) -> Result<Digest, SelectError> {
     let text = text.chars().take(300).collect();
     let found: Vec<_> =
@@ -98,7 +88,7 @@ fn one_of(records: &Records, text: &str, is_meant: impl Fn(&Digest) -> bool) -> 
     match found.as_slice() {
         [] => Err(SelectError::Missing { text }),
         [record] => Ok(record.manifest.clone()),
-        // One image that came twice, as a file and from a registry: the one with a name is meant.
+        // The same image was both loaded from a file and pulled. Prefer the record that has a name.
         [first, rest @ ..] if rest.iter().all(|record| record.config == first.config) => {
             let has_name = |record: &&&Record| records.names_of(&record.manifest).next().is_some();
             Ok(found.iter().find(has_name).unwrap_or(first).manifest.clone())
@@ -110,17 +100,17 @@ fn one_of(records: &Records, text: &str, is_meant: impl Fn(&Digest) -> bool) -> 
     }
 }
 
-/// What a removal takes away.
+/// The effects of a removal.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Removal {
-    /// Names that go.
+    /// Names to remove.
     pub names: Vec<String>,
-    /// The image that goes with them; nothing where it keeps other names.
+    /// The image to delete. `None` if it still has other names.
     pub image: Option<Digest>,
 }
 
-/// Removing by a tag takes only the tag while the image has another one; removing the last tag, or by a digest or
-/// identifier, takes the image with all its names.
+/// Removing by tag only untags the image if it has other tags. Removing the last tag, or by digest or id, deletes the
+/// image and all its names.
 #[must_use]
 pub fn plan_removal(records: &Records, selected: &Selected) -> Removal {
     let names: Vec<String> = records.names_of(&selected.manifest).map(str::to_owned).collect();
@@ -190,12 +180,12 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_wrong_or_ambiguous_says_so() {
+    fn missing_invalid_and_ambiguous_names_are_reported() {
         let records = records();
         assert!(matches!(select(&records, "a"), Err(SelectError::Missing { .. })));
         assert!(matches!(select(&records, &format!("b@{}", Digest::of(b"index"))), Err(SelectError::Missing { .. })));
         assert!(matches!(select(&records, "A B"), Err(SelectError::BadName { .. })));
-        // Seventeen identifiers cannot begin with sixteen digits.
+        // With 17 ids and 16 hex digits, at least two share their first digit.
         let mut many = records.clone();
         for number in 10..27 {
             let record = Record { manifest: Digest::of(&[number]), ..records.images[&Digest::of(&[1])].clone() };
@@ -209,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_that_came_twice_is_one() {
+    fn image_stored_twice_is_not_ambiguous() {
         let mut records = records();
         let named = Digest::of(&[1]);
         let mut twin = records.images[&named].clone();
@@ -220,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_last_tag_takes_the_image() {
+    fn only_removing_the_last_tag_deletes_the_image() {
         let mut records = records();
         let manifest = Digest::of(&[1]);
         let last = plan_removal(&records, &select(&records, "a:1").unwrap());
@@ -235,7 +225,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "\\PC{0,80}") {
+        fn no_input_panics(text in "\\PC{0,80}") {
             let _ = select(&records(), &text);
         }
     }

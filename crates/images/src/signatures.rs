@@ -9,16 +9,16 @@ use stack_oci::{Digest, Reference};
 use super::registry::{Credentials, PullError, Session};
 use super::store::ImageStore;
 
-/// The most signatures that are read.
+/// Maximum number of signatures to read.
 const MOST: usize = 64;
 
-/// Reads base64.
+/// Decodes base64.
 #[must_use]
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     base64::engine::general_purpose::STANDARD.decode(text).ok()
 }
 
-/// An image without signatures is no failure.
+/// An unsigned image is not an error.
 fn or_none<T>(answer: Result<T, PullError>) -> Result<Option<T>, PullError> {
     match answer {
         Ok(found) => Ok(Some(found)),
@@ -28,10 +28,10 @@ fn or_none<T>(answer: Result<T, PullError>) -> Result<Option<T>, PullError> {
 }
 
 impl ImageStore {
-    /// The signatures of an image at its registry, as cosign stores them. They are not verified.
+    /// Fetches an image's cosign signatures from its registry, without verifying them.
     ///
     /// # Errors
-    /// When the registry cannot be reached or does not allow it.
+    /// Fails if the registry is unreachable or denies access.
     pub async fn signatures(
         &self,
         reference: &Reference,

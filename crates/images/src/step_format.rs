@@ -1,4 +1,5 @@
-//! The image of a build with another manifest: annotations, and layers in another compression. Its id stays.
+//! Rewrites the manifest of a built image to add annotations or change the layer compression. The image id is
+//! unchanged.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
@@ -29,14 +30,13 @@ pub enum LayerCompression {
     Zstd(u8),
 }
 
-/// What changes in a manifest.
+/// Changes to apply to a manifest.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct StepFormat {
-    /// Its annotations.
     pub annotations: BTreeMap<String, String>,
-    /// The new compression of its layers.
+    /// The new layer compression.
     pub compression: Option<LayerCompression>,
-    /// The number of lowest layers that keep their compression.
+    /// The number of bottom layers that keep their compression.
     pub unchanged_layers: usize,
 }
 
@@ -74,10 +74,10 @@ impl LayerCompression {
 }
 
 impl ImageStore {
-    /// Keeps an image in another format under a pin. Blocking.
+    /// Stores a reformatted copy of an image under a pin. Blocking.
     ///
     /// # Errors
-    /// If the image is missing or damaged, or the disk refuses.
+    /// Fails if the image is missing or corrupt, or on an I/O error.
     pub fn reformat_step(&self, image: &Digest, format: &StepFormat, pin: &str) -> Result<Image, CommitError> {
         let mut lease = self.lease_blobs();
         let record = part_of(&*self.inner.records.all()?, image)?.clone();

@@ -1,4 +1,4 @@
-//! Layers of build steps in caches of other hosts: in a registry, or with a client.
+//! Build step layers in remote caches, either in a registry or on a client.
 
 use std::collections::BTreeSet;
 
@@ -24,7 +24,7 @@ use crate::content::Lease;
 pub struct StepLayer {
     /// The digest of the compressed archive.
     pub blob: Digest,
-    /// The digest of the plain archive.
+    /// The digest of the uncompressed archive.
     pub diff_id: Digest,
     /// The length of the compressed archive in bytes.
     pub size: u64,
@@ -33,10 +33,10 @@ pub struct StepLayer {
 }
 
 impl ImageStore {
-    /// The layers of an image or step, by the digest of its manifest. Blocking.
+    /// The layers of an image or step, by manifest digest. Blocking.
     ///
     /// # Errors
-    /// If there is none, or it is damaged.
+    /// Fails if the image is missing or corrupt.
     pub fn step_layers(&self, image: &Digest) -> Result<Vec<StepLayer>, CommitError> {
         let record = part_of(&*self.inner.records.all()?, image)?.clone();
         let text = self.inner.blobs.read(&record.manifest, MANIFEST_LIMIT)?;
@@ -52,10 +52,10 @@ impl ImageStore {
         Ok(manifest.layers.iter().zip(&record.diff_ids).map(layer).collect())
     }
 
-    /// Fetches the layers that the host lacks from a repository. The lease keeps them until a step has them.
+    /// Fetches missing layers from a repository. The lease protects them until a step references them.
     ///
     /// # Errors
-    /// If the registry does not have them, or sends something else.
+    /// Fails if the registry does not have them or sends the wrong content.
     pub async fn fetch_step_layers(
         &self,
         reference: &Reference,
@@ -68,14 +68,14 @@ impl ImageStore {
         let wanted: BTreeSet<&StepLayer> = layers.iter().collect();
         let wanted: Vec<(Descriptor, &Digest)> =
             wanted.into_iter().map(|layer| (layer.descriptor(), &layer.diff_id)).collect();
-        // Each behind a pointer of its own type, so that the compiler sees that they may change threads.
+        // Box the futures, because the compiler cannot otherwise prove that they are `Send`.
         let fetches: Vec<BoxFuture<'_, Result<(), PullError>>> =
             wanted.iter().map(|(layer, diff_id)| self.fetch_layer(&sources, layer, diff_id, &|_| ()).boxed()).collect();
         futures::stream::iter(fetches).buffer_unordered(LAYERS_AT_ONCE).try_collect::<()>().await?;
         Ok(lease)
     }
 
-    /// Keeps layers until the lease is dropped, also those that the host does not have yet.
+    /// Leases layers, including ones that are not stored yet.
     pub fn lease_layers(&self, layers: &[StepLayer]) -> Lease {
         let mut lease = self.inner.leases.lease();
         for layer in layers {
@@ -85,10 +85,10 @@ impl ImageStore {
         lease
     }
 
-    /// Makes the image of a step from layers whose archives the host has. It has the same digest on every host. Blocking.
+    /// Recreates a step's image from locally stored layer blobs. The digest is the same on every host. Blocking.
     ///
     /// # Errors
-    /// If an archive is missing or damaged, or the image cannot be stored.
+    /// Fails if a blob is missing or corrupt, or the image cannot be stored.
     pub fn restore_step(&self, new: &NewStep<'_>, layers: &[StepLayer]) -> Result<Image, CommitError> {
         let lease = self.lease_layers(layers);
         for layer in layers {
@@ -104,10 +104,10 @@ impl ImageStore {
         self.inner.record_step(new, lease, (descriptors, diff_ids), own)
     }
 
-    /// Pushes a manifest or an index that belongs to no image of the host, after the blobs that it names.
+    /// Pushes the referenced blobs and then a manifest or index that does not belong to a local image.
     ///
     /// # Errors
-    /// If the host lacks a blob, or the registry does not take it.
+    /// Fails if a blob is missing locally or the registry rejects the push.
     pub async fn push_manifest(
         &self,
         reference: &Reference,
@@ -146,7 +146,7 @@ impl StepLayer {
 }
 
 impl Inner {
-    /// Unpacks a layer if only its archive is on the host.
+    /// Unpacks a layer if only its blob is stored.
     fn unpack_again(&self, layer: &StepLayer) -> Result<(), CommitError> {
         let lock = self.locks.of(&layer.diff_id);
         let _held = lock.blocking_lock();

@@ -1,4 +1,4 @@
-//! Images of build steps. Each belongs to a pin. A build names its last one.
+//! Images of build steps. Each is held by a pin, and a build tags its last one.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -15,19 +15,19 @@ use super::store::{GetError, Image, ImageStore, Inner};
 use super::telling::{ImageEvent, familiar};
 use crate::content::Lease;
 
-/// An image to be made of layers that the host has.
+/// An image to assemble from locally stored layers.
 pub struct NewStep<'a> {
-    /// The pin that keeps it.
+    /// The pin that holds the image.
     pub pin: &'a str,
-    /// What makes it, for people.
+    /// Human-readable description of the step.
     pub description: &'a str,
-    /// The images whose layers it has, lowest first, by the digests of their manifests.
+    /// Manifest digests of the images that supply its layers, bottom first.
     pub parts: &'a [Digest],
-    /// Its configuration for these layers.
+    /// Produces the image configuration for the given layers.
     pub configuration: &'a (dyn Fn(&[Digest]) -> Vec<u8> + Send + Sync),
 }
 
-/// The configuration of an image that only has files.
+/// A minimal configuration for an image that contains only files.
 #[must_use]
 pub fn bare_configuration(layers: &[Digest]) -> Vec<u8> {
     let platform = Platform::of_this_host();
@@ -39,18 +39,15 @@ pub fn bare_configuration(layers: &[Digest]) -> Vec<u8> {
 }
 
 impl ImageStore {
-    /// Makes an image, with one more layer above the others if one is given. Blocking.
+    /// Creates an image, optionally adding one layer on top. Blocking.
     ///
     /// # Errors
-    /// If a part is missing, or the image cannot be stored.
+    /// Fails if a part is missing or the image cannot be stored.
     pub fn make_step(&self, new: &NewStep<'_>, layer: Option<Layer<'_>>) -> Result<Image, CommitError> {
         self.inner.make_step(new, layer)
     }
 
-    /// The last pin whose name has this start, if it is one of a step.
-    ///
-    /// # Errors
-    /// If the records cannot be read.
+    /// The last pin whose name starts with `start`, if it belongs to a step.
     pub fn last_step(&self, start: &str) -> Result<Option<(String, Pin)>, RecordError> {
         let records = self.inner.records.all()?;
         let of_start = records.pins.range(start.to_owned()..).take_while(|(name, _)| name.starts_with(start));
@@ -58,18 +55,13 @@ impl ImageStore {
         Ok(last.map(|(name, pin)| (name.clone(), pin.clone())))
     }
 
-    /// Writes the pins of steps that are only in memory. After a crash before that, their steps run again. Blocking.
-    ///
-    /// # Errors
-    /// If the records cannot be written.
+    /// Persists step pins that exist only in memory. If the process crashes before this, those steps run again.
+    /// Blocking.
     pub fn write_steps(&self) -> Result<(), RecordError> {
         self.inner.records.settle()
     }
 
-    /// Gives a pin the present time. Blocking.
-    ///
-    /// # Errors
-    /// If the records cannot be read or written.
+    /// Sets a pin's timestamp to now. Blocking.
     pub fn touch_step(&self, pin: &str) -> Result<(), RecordError> {
         match self.inner.records.all()?.pins.get(pin).cloned() {
             Some(found) => self.inner.records.pin_later(pin, Pin { at: now(), ..found }),
@@ -77,23 +69,20 @@ impl ImageStore {
         }
     }
 
-    /// Keeps the image of a pin under another one, too. Blocking.
-    ///
-    /// # Errors
-    /// If the records cannot be read or written.
+    /// Adds a second pin for the same image. Blocking.
     pub fn share_step(&self, pin: &str, other: &str) -> Result<(), RecordError> {
         let Some(mut found) = self.inner.records.all()?.pins.get(pin).cloned() else { return Ok(()) };
         if let Some(step) = &mut found.step {
-            // Its space counts once.
+            // Count the size only once.
             step.bytes = 0;
         }
         self.inner.records.pin_later(other, found)
     }
 
-    /// Makes the image of a pin one of the host's images, and names it. Blocking.
+    /// Records a pin's image as a regular image and tags it. Blocking.
     ///
     /// # Errors
-    /// If there is no such pin, or the records cannot be written.
+    /// Fails if there is no such pin or the records cannot be written.
     pub fn publish_step(&self, pin: &str, names: &[Reference]) -> Result<Image, CommitError> {
         let records = self.inner.records.all()?;
         let step = records.pins.get(pin).and_then(|pin| pin.step.as_ref());
@@ -131,7 +120,7 @@ impl Inner {
         }
         let mut bytes = 0;
         if let Some(layer) = layer {
-            // Steps follow each other within a second, and `make` compares the times of their files.
+            // Keep nanoseconds, because several steps can run within a second and `make` compares mtimes.
             let (diff_id, blob, size) = self.pack_layer(&mut lease, &mut |packer| {
                 packer.keep_nanoseconds();
                 layer(packer)
@@ -143,7 +132,7 @@ impl Inner {
         self.record_step(new, lease, (descriptors, diff_ids), bytes)
     }
 
-    /// Writes the documents of a step whose layers the host has, and its pin. `bytes`: the size of its own layer.
+    /// Writes the documents and pin of a step whose layers are already stored. `bytes` is the size of its own layer.
     pub(super) fn record_step(
         &self,
         new: &NewStep<'_>,
@@ -170,7 +159,7 @@ impl Inner {
     }
 }
 
-/// In seconds since 1970.
+/// The current time in Unix seconds.
 pub(super) fn now() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |passed| passed.as_secs())
 }
@@ -179,7 +168,7 @@ pub(super) fn missing(digest: &Digest) -> GetError {
     SelectError::Missing { text: digest.to_string() }.into()
 }
 
-/// The record of an image or step, by the digest of its manifest.
+/// The record of an image or step, by manifest digest.
 pub(super) fn part_of<'a>(records: &'a Records, digest: &Digest) -> Result<&'a Record, GetError> {
     if let Some(record) = records.step(digest.as_str()) {
         return Ok(record);
@@ -192,7 +181,7 @@ fn described(layer: &Descriptor) -> (&'static str, Digest, u64) {
     (layer_type(layer), layer.digest.clone(), layer.size)
 }
 
-/// The media type of a layer in the OCI specification.
+/// The OCI media type of a layer.
 pub(super) fn layer_type(layer: &Descriptor) -> &'static str {
     match layer.media_type.as_str() {
         kind if kind.ends_with("zstd") => OCI_LAYER_ZSTD,

@@ -1,4 +1,4 @@
-//! The images of one host: find, tag, remove.
+//! A host's image store: find, tag and remove images.
 
 use std::collections::HashMap;
 use std::fs;
@@ -25,103 +25,56 @@ use stack_oci::Digest;
 use stack_oci::document::{CONFIGURATION_LIMIT, DocumentError, Platform, parse_configuration};
 use stack_oci::reference::Reference;
 
-/// Why the store could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Its directory cannot be made.
-    #[error("cannot make the directory {path}")]
-    Directory {
-        /// Its path.
-        path: PathBuf,
-        /// The answer.
-        source: std::io::Error,
-    },
-    /// Its content cannot be opened.
+    #[error("cannot create the directory {path}")]
+    Directory { path: PathBuf, source: std::io::Error },
     #[error("cannot open the image store {path}")]
-    Content {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: ContentError,
-    },
-    /// Its layers cannot be opened.
+    Content { path: PathBuf, source: ContentError },
     #[error("cannot open the layers of the image store {path}")]
-    Layers {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: LayerError,
-    },
-    /// Its records cannot be opened.
+    Layers { path: PathBuf, source: LayerError },
     #[error("cannot open the records of the image store {path}")]
-    Records {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: RecordError,
-    },
-    /// The configuration of registries cannot be used.
-    #[error("the configuration of registries cannot be used")]
+    Records { path: PathBuf, source: RecordError },
+    #[error("the registry configuration is invalid")]
     Registries(#[from] RegistryConfigError),
 }
 
-/// Why an image could not be looked up.
 #[derive(Debug, thiserror::Error)]
 pub enum GetError {
-    /// The text leads to no image.
     #[error(transparent)]
     Select(#[from] SelectError),
-    /// The records cannot be read.
     #[error(transparent)]
     Records(#[from] RecordError),
-    /// What the record refers to is damaged.
-    #[error("image {manifest} is damaged; remove it and fetch it again")]
-    Damaged {
-        /// The manifest.
-        manifest: Digest,
-        /// The cause.
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    #[error("image {manifest} is corrupt; remove it and fetch it again")]
+    Damaged { manifest: Digest, source: Box<dyn std::error::Error + Send + Sync> },
 }
 
-/// Why an image could not be given a name.
 #[derive(Debug, thiserror::Error)]
 pub enum TagError {
-    /// There is no such image.
     #[error(transparent)]
     Get(#[from] GetError),
-    /// The new name pins a digest.
-    #[error("`{name}` cannot be given: a new name has a tag and no digest")]
-    NotATag {
-        /// The name.
-        name: String,
-    },
-    /// The records cannot be written.
+    #[error("cannot tag as `{name}`: a new name must have a tag and no digest")]
+    NotATag { name: String },
     #[error(transparent)]
     Records(#[from] RecordError),
 }
 
-/// Why an image could not be removed.
 #[derive(Debug, thiserror::Error)]
 pub enum RemoveError {
-    /// There is no such image.
     #[error(transparent)]
     Select(#[from] SelectError),
-    /// It is in use.
     #[error("image {manifest} is in use by {user}")]
     InUse {
-        /// The manifest.
         manifest: Digest,
-        /// Who uses it.
+        /// What is using the image.
         user: String,
     },
-    /// The records cannot be read or written.
     #[error(transparent)]
     Records(#[from] RecordError),
-    /// Its content cannot be removed; the image itself is gone, and the next removal tries again.
+    /// The image was removed but its content could not be deleted. The next removal retries.
     #[error("cannot free the space of removed images")]
     Free(#[source] LayerError),
-    /// The work was stopped because this program ends.
+    /// The process is shutting down.
     #[error("removing images was interrupted")]
     Interrupted,
 }
@@ -129,37 +82,37 @@ pub enum RemoveError {
 /// An image on this host.
 #[derive(Debug, Clone)]
 pub struct Image {
-    /// The manifest's digest; what a pinned name refers to, unless that names an index.
+    /// The manifest digest. A name pinned by digest refers to this, unless it refers to an index.
     pub digest: Digest,
-    /// The configuration's digest, which Docker calls the image's id.
+    /// The configuration digest, which Docker calls the image id.
     pub id: Digest,
-    /// Names in full, each with a tag (`docker.io/library/busybox:1`), in order.
+    /// Fully qualified tagged names (`docker.io/library/busybox:1`), sorted.
     pub references: Vec<String>,
-    /// Names in full, each with the digest that it was fetched by (`docker.io/library/busybox@sha256:…`), in order.
+    /// Fully qualified names with the digest used to pull the image (`docker.io/library/busybox@sha256:…`), sorted.
     pub repository_digests: Vec<String>,
-    /// The indexes that it was chosen from.
+    /// The indexes that the image was selected from.
     pub indexes: Vec<Digest>,
-    /// How to run it.
+    /// The parsed configuration.
     pub config: ImageConfiguration,
-    /// The same as it was fetched, byte for byte.
+    /// The configuration exactly as fetched.
     pub raw_config: Vec<u8>,
-    /// The layers' directories, lowest first, top last. They are empty until [`ImageStore::mount_layers`].
+    /// The layer directories, bottom first. They are empty until [`ImageStore::mount_layers`] is called.
     pub layers: Vec<PathBuf>,
-    /// The top layer that describes the root directory itself; its mode and owner are the image's root's.
+    /// The topmost layer with an entry for the root directory. It determines the mode and owner of the image's root.
     pub root_template: Option<PathBuf>,
-    /// Bytes of its files, unpacked; a layer that another image shares counts in both.
+    /// Unpacked size. Shared layers count toward every image that uses them.
     pub size_bytes: u64,
-    /// Bytes of each layer's files, unpacked, in the order of `layers`.
+    /// Unpacked size of each layer, in the order of `layers`.
     pub layer_bytes: Vec<u64>,
-    /// When it was built, by its configuration (RFC 3339).
+    /// Build time from the configuration (RFC 3339).
     pub created: Option<String>,
-    /// Where it came from first.
+    /// Where the image originally came from.
     pub origin: Origin,
 }
 
 impl Image {
-    /// The lower directories of an overlay of this image, top first. overlayfs refuses a directory that is named twice, so only
-    /// the uppermost of equal layers counts: it shadows each entry of the others.
+    /// The overlayfs lower directories of this image, top first. overlayfs rejects duplicate directories, so only the
+    /// topmost of identical layers is kept; it shadows every entry of the others.
     #[must_use]
     pub fn lower_directories(&self) -> Vec<PathBuf> {
         let mut seen = std::collections::HashSet::new();
@@ -167,27 +120,27 @@ impl Image {
     }
 }
 
-/// What a removal took away.
+/// The result of a removal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Removed {
-    /// Names that are gone.
+    /// Removed names.
     pub untagged: Vec<String>,
-    /// Images that are gone, by manifest digest.
+    /// Manifest digests of the deleted images.
     pub deleted: Vec<Digest>,
-    /// Bytes of transferred content that were freed; unpacked layers are not counted.
+    /// Size of the deleted blobs, excluding unpacked layers.
     pub freed_bytes: u64,
 }
 
-/// Which images a prune takes.
+/// Which images to prune.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PruneScope {
-    /// Those without any name.
+    /// Images without a name.
     Unnamed,
-    /// Those that nothing uses.
+    /// Images that are not in use.
     Unused,
 }
 
-/// The images of one host. Only one process may have a store open; clones are the same store.
+/// A host's images. Only one process may have the store open. Clones share the same store.
 #[derive(Clone)]
 pub struct ImageStore {
     pub(super) inner: Arc<Inner>,
@@ -198,39 +151,36 @@ pub(super) struct Inner {
     pub(super) blobs: BlobStore,
     pub(super) layers: LayerStore,
     pub(super) records: RecordStore,
-    /// Content that is not synced.
+    /// Content that is not yet synced.
     pub(super) deferred: Arc<Deferred>,
     pub(super) leases: Leases,
     pub(super) locks: LayerLocks,
     pub(super) registries: Registries,
     pub(super) platform: Platform,
     pub(super) teller: Teller,
-    /// Blobs that are being received for images of tasks.
+    /// In-flight blob downloads for task images.
     pub(super) arrivals: Arrivals,
-    /// Other hosts that have images.
+    /// Other hosts to fetch images from.
     pub(super) peers: Mutex<Option<Arc<dyn Peers>>>,
 }
 
 impl ImageStore {
-    /// Opens the store under `root`, or makes it, and removes what dead processes left half done.
+    /// Opens or creates the store under `root` and cleans up after a crash.
     ///
     /// # Errors
-    /// When the directories or records cannot be made or read, or the configuration is wrong.
+    /// Fails if the directories or records cannot be created or read, or the configuration is invalid.
     pub fn open(root: &Path, config: RegistryConfig) -> Result<Self, OpenError> {
         Self::open_with(root, config, LayerForm::default())
     }
 
-    /// The same, with a choice of how new layers are kept.
-    ///
-    /// # Errors
-    /// As [`ImageStore::open`].
+    /// Like [`ImageStore::open`], with a choice of storage format for new layers.
     pub fn open_with(root: &Path, config: RegistryConfig, form: LayerForm) -> Result<Self, OpenError> {
         let path = || root.to_owned();
-        // Layers hold programs that run as root for whoever starts them: nobody else may look inside.
+        // Layers contain setuid root binaries, so deny access to other users.
         fs::create_dir_all(root)
             .and_then(|()| fs::set_permissions(root, fs::Permissions::from_mode(0o700)))
             .map_err(|source| OpenError::Directory { path: path(), source })?;
-        // First, because it fails when another process has the store open.
+        // Open the records first, because that fails if another process has the store open.
         let deferred = Arc::new(Deferred::new(root));
         let records = RecordStore::open(&root.join("images.redb"), Arc::clone(&deferred))
             .map_err(|source| OpenError::Records { path: path(), source })?;
@@ -262,75 +212,78 @@ impl ImageStore {
                     .map_err(|source| OpenError::Directory { path: path(), source })?,
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(error = &error as &dyn std::error::Error, "removed images still take space");
+                    tracing::warn!(
+                        error = &error as &dyn std::error::Error,
+                        "could not free the space of removed images"
+                    );
                 }
             }
         }
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The directories in which the layers of images come to be, and in which they are.
+    /// The staging directory and the directory of published layers.
     #[must_use]
     pub fn layer_places(&self) -> [PathBuf; 2] {
         self.inner.layers.places().map(Path::to_owned)
     }
 
-    /// Mounts those of the directories that are layers and not mounted yet. This comes before any look into them.
+    /// Mounts any of the directories that are unmounted layers. Call this before reading them.
     ///
     /// # Errors
-    /// When the kernel refuses, or a layer is damaged.
+    /// Fails if a mount fails or a layer is corrupt.
     pub fn mount_layers<'a>(&self, directories: impl IntoIterator<Item = &'a PathBuf>) -> Result<(), LayerError> {
         self.inner.layers.mount(directories)
     }
 
-    /// Unmounts all layers, when this process is about to end. Containers that run keep theirs.
+    /// Unmounts all layers at shutdown. Running containers keep their mounts.
     pub fn unmount_layers(&self) {
         self.inner.layers.unmount();
     }
 
-    /// Sets what SELinux takes the files of layers for that are mounted from now on.
+    /// Sets the SELinux context for layers mounted from now on.
     pub fn set_layers_label(&self, label: String) {
         self.inner.layers.set_label(label);
     }
 
-    /// Every image, in the order of their digests.
+    /// Lists all images, sorted by digest.
     ///
     /// # Errors
-    /// When the records cannot be read. A damaged image is left out and logged.
+    /// Fails if the records cannot be read. Corrupt images are logged and skipped.
     pub fn list(&self) -> Result<Vec<Image>, RecordError> {
         let records = self.inner.records.all()?;
         let assemble = |record| match self.inner.assemble(&records, record) {
             Ok(image) => Some(image),
             Err(error) => {
-                tracing::error!(error = &error as &dyn std::error::Error, "an image is left out of the list");
+                tracing::error!(error = &error as &dyn std::error::Error, "omitting an unreadable image from the list");
                 None
             }
         };
         Ok(records.images.values().filter_map(assemble).collect())
     }
 
-    /// Tells of images that come and go here from now on.
+    /// Registers a listener for image events.
     pub fn tell_to(&self, witness: Arc<dyn ImageWitness>) {
-        // A second witness is not heard.
+        // Only the first listener is registered.
         let _ = self.inner.teller.0.set(witness);
     }
 
-    /// The image that a name, a digest or the beginning of an identifier means.
+    /// Looks up an image by name, digest or id prefix.
     ///
     /// # Errors
-    /// When there is none or more than one, or it is damaged.
+    /// Fails if no image or more than one image matches, or the image is corrupt.
     pub fn get(&self, text: &str) -> Result<Image, GetError> {
         match self.inner.find(text) {
-            // Somebody may have removed it meanwhile: then there is none.
+            // Retry, because the image may have been removed concurrently and should then be reported as missing.
             Err(GetError::Damaged { .. }) => self.inner.find(text),
             found => found,
         }
     }
 
-    /// Keeps an image's content from being collected until the lease is dropped, even if the image is removed.
+    /// Protects an image's content from garbage collection until the lease is dropped, even if the image is removed.
     ///
     /// # Errors
-    /// When there is no such image.
+    /// Fails if there is no such image.
     pub fn lease(&self, digest: &Digest) -> Result<Lease, GetError> {
         let mut lease = self.inner.leases.lease();
         let records = self.inner.records.all()?;
@@ -343,15 +296,15 @@ impl ImageStore {
                 lease.add_record(all.step(digest.as_str()).ok_or(missing)?);
             }
         }
-        // Between reading and leasing it may have been removed.
+        // The image may have been removed before the lease was taken.
         self.get(digest.as_str())?;
         Ok(lease)
     }
 
-    /// Gives an image one more name.
+    /// Adds a name to an image.
     ///
     /// # Errors
-    /// When there is no such image, the name has a digest, or it cannot be recorded.
+    /// Fails if there is no such image, the name contains a digest, or the records cannot be written.
     pub fn tag(&self, text: &str, name: &Reference) -> Result<(), TagError> {
         let name = match (name.digest(), name.tagged_name()) {
             (None, Some(name)) => name,
@@ -366,11 +319,12 @@ impl ImageStore {
         Ok(())
     }
 
-    /// Removes a name, or an image with all its names (see `selection::plan_removal`), and frees what nothing needs any
-    /// more. `in_use` says who uses an image, by manifest digest; it is not asked about a name among several.
+    /// Removes a name, or an image with all its names (see `selection::plan_removal`), and frees unreferenced content.
+    /// `in_use` returns the user of an image by manifest digest; it is not called when only one of several names is
+    /// removed.
     ///
     /// # Errors
-    /// When there is no such image, it is in use, or its space cannot be freed.
+    /// Fails if there is no such image, it is in use, or its space cannot be freed.
     pub async fn remove(
         &self,
         text: &str,
@@ -385,9 +339,9 @@ impl ImageStore {
             }
             return self.execute_removal(removal.names, vec![manifest]).await;
         }
-        // A name takes no space, so there is nothing to free and nobody to wait for.
+        // Untagging frees no space, so it does not wait for garbage collection.
         let untagged = self.remove_names(records, removal.names).await?;
-        // Its other tags may have been removed at the same time: then this was the last one, and takes the image.
+        // If the other tags were removed concurrently, this was the last one and the image must be deleted.
         let records = self.inner.records.all()?;
         let left: Vec<String> = records.names_of(&selected.manifest).map(str::to_owned).collect();
         let is_left = records.images.contains_key(&selected.manifest) && !left.iter().any(|name| is_tag(name));
@@ -409,11 +363,11 @@ impl ImageStore {
         tokio::task::spawn_blocking(work).await.map_err(|_| RemoveError::Interrupted)?
     }
 
-    /// Takes all its names from the image that a name, a digest or the beginning of an identifier means: just the one name
-    /// where that is a tag among several. The image stays.
+    /// Removes all names of the image selected by name, digest or id prefix, or only the given tag if it has several.
+    /// The image itself is kept.
     ///
     /// # Errors
-    /// When there is no such image or the records cannot be written.
+    /// Fails if there is no such image or the records cannot be written.
     pub fn untag(&self, text: &str) -> Result<Vec<String>, RemoveError> {
         let records = self.inner.records.all()?;
         let removal = plan_removal(&records, &select(&records, text)?);
@@ -422,10 +376,10 @@ impl ImageStore {
         Ok(removal.names)
     }
 
-    /// Removes all images of a scope that `in_use` does not claim, and frees what nothing needs any more.
+    /// Removes all images in the scope that `in_use` does not claim, and frees unreferenced content.
     ///
     /// # Errors
-    /// When the records cannot be written or space cannot be freed.
+    /// Fails if the records cannot be written or space cannot be freed.
     pub async fn prune(
         &self,
         scope: PruneScope,
@@ -452,7 +406,7 @@ impl ImageStore {
         let inner = Arc::clone(&self.inner);
         let work = move || {
             let before = inner.records.all()?;
-            // Noted first: should this process be killed, the next one frees what is left.
+            // Write the marker first, so that the next startup finishes the collection after a crash.
             fs::write(inner.collecting(), "").map_err(|source| {
                 RemoveError::Free(LayerError::Io { action: "write", path: inner.collecting(), source })
             })?;
@@ -478,16 +432,16 @@ impl Lease {
 }
 
 impl Inner {
-    /// There while content is being freed.
+    /// The marker file that exists during garbage collection.
     fn collecting(&self) -> PathBuf {
         self.root.join("collecting")
     }
 
-    /// Removes everything that no record and no lease needs. Answers the freed bytes of transferred content.
+    /// Deletes all content that no record or lease references. Returns the total size of the deleted blobs.
     pub(super) fn collect(&self) -> Result<u64, LayerError> {
         let (freed, discarded) = self.leases.while_held(|leased| {
             let records = self.records.all().map_err(|error| {
-                // Without the records nothing may be called garbage.
+                // Nothing can safely be collected without the records.
                 LayerError::Io {
                     action: "read",
                     path: PathBuf::from("images.redb"),
@@ -571,7 +525,7 @@ impl Inner {
     }
 }
 
-/// One lock for each layer that is being unpacked, so that two images that share it unpack it once.
+/// Per-layer locks, so that a layer shared by two images is unpacked only once.
 #[derive(Default)]
 pub(super) struct LayerLocks {
     locks: Mutex<HashMap<Digest, Weak<tokio::sync::Mutex<()>>>>,
@@ -579,7 +533,7 @@ pub(super) struct LayerLocks {
 
 impl LayerLocks {
     pub(super) fn of(&self, diff_id: &Digest) -> Arc<tokio::sync::Mutex<()>> {
-        // A panic elsewhere cannot leave this map half changed.
+        // Ignore poisoning: a panic cannot leave the map inconsistent.
         let mut locks = self.locks.lock().unwrap_or_else(PoisonError::into_inner);
         locks.retain(|_, lock| lock.strong_count() > 0);
         let lock = locks.get(diff_id).and_then(Weak::upgrade).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Connects an asynchronous stream to a blocking reader, because unpacking runs in its own thread.
+//! Bridges an async stream to a blocking reader, because unpacking runs on its own thread.
 
 use std::io::{self, Read};
 
@@ -7,38 +7,38 @@ use futures::FutureExt as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc;
 
-/// How many pieces may wait between the two sides.
+/// Channel capacity in chunks.
 const PIECES: usize = 8;
-/// How large a piece is read at once, in bytes.
+/// Read chunk size in bytes.
 const PIECE: usize = 128 << 10;
 
-/// The sending side. Dropped without `finish`, it makes the reader fail rather than see a shorter stream.
+/// The sending half. Dropping it without `finish` makes the reader fail instead of seeing a truncated stream.
 pub struct ChannelWriter {
     sender: mpsc::Sender<Option<Bytes>>,
 }
 
-/// The blocking side. Must not be read on a thread that runs asynchronous tasks.
+/// The blocking half. Must not be read on an async runtime thread.
 pub struct ChannelReader {
     receiver: mpsc::Receiver<Option<Bytes>>,
     piece: Bytes,
     ended: bool,
 }
 
-/// The two sides of a new stream.
+/// Creates a connected writer and reader.
 pub fn channel() -> (ChannelWriter, ChannelReader) {
     let (sender, receiver) = mpsc::channel(PIECES);
     (ChannelWriter { sender }, ChannelReader { receiver, piece: Bytes::new(), ended: false })
 }
 
 impl ChannelWriter {
-    /// Sends a piece; false when nobody reads any more.
+    /// Sends a chunk. Returns false if the reader was dropped.
     pub async fn send(&self, piece: Bytes) -> bool {
         piece.is_empty() || self.sender.send(Some(piece)).await.is_ok()
     }
 
-    /// The stream is complete.
+    /// Signals the end of the stream.
     pub async fn finish(self) {
-        // A reader that is gone needs no end.
+        // Ignore the error if the reader was dropped.
         let _ = self.sender.send(None).await;
     }
 }
@@ -49,7 +49,7 @@ impl Read for ChannelReader {
             match self.receiver.blocking_recv() {
                 Some(Some(piece)) => self.piece = piece,
                 Some(None) => self.ended = true,
-                None => return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the transfer broke off")),
+                None => return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the transfer was interrupted")),
             }
         }
         let count = self.piece.len().min(buffer.len());
@@ -58,16 +58,16 @@ impl Read for ChannelReader {
     }
 }
 
-/// Sends everything that `reader` gives. Answers its error, if any; the other side then sees a broken stream.
+/// Copies `reader` into the channel. On a read error, returns it and fails the other half.
 pub async fn pump(mut reader: impl AsyncRead + Unpin, writer: ChannelWriter) -> io::Result<()> {
     let mut buffer = bytes::BytesMut::new();
     loop {
-        // Small pieces share their memory.
+        // Small chunks share one allocation.
         if buffer.capacity() < PIECE / 4 {
             buffer = bytes::BytesMut::with_capacity(PIECE);
         }
         let mut count = reader.read_buf(&mut buffer).await?;
-        // Clients send the header of each file in a packet of its own, so the available packets become one piece.
+        // Clients send each file header in a separate packet, so coalesce the available packets into one chunk.
         while count > 0 && buffer.len() < buffer.capacity() {
             match reader.read_buf(&mut buffer).now_or_never() {
                 Some(next) => count = next?,

@@ -1,109 +1,98 @@
-//! Pure. Reads tar archives from a stream: v7, ustar, GNU and PAX.
+//! Pure. Streaming tar reader for the v7, ustar, GNU and PAX formats.
 //!
-//! Names, PAX records and sparse maps have limits before they are read. PAX values may contain any byte, as file capabilities do.
-//! All four sparse formats are supported. The formats are those of POSIX.1-2017 `pax` and the manual of GNU tar.
+//! The sizes of names, PAX records and sparse maps are checked before they are read. PAX values may contain arbitrary
+//! bytes, as file capabilities do. All four sparse formats are supported. See POSIX.1-2017 `pax` and the GNU tar
+//! manual.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
 
 use tar::{EntryType, Header};
 
-/// The unit that everything in an archive is padded to.
+/// The tar block size.
 const BLOCK: u64 = 512;
-/// The most that the headers of one entry (its long names, PAX records and sparse map) may hold.
+/// Maximum size of one entry's metadata (long names, PAX records and sparse map).
 const METADATA_LIMIT: u64 = 4 << 20;
-/// The most pieces that a sparse file may have.
+/// Maximum number of segments in a sparse file.
 pub(super) const SEGMENT_LIMIT: usize = 1 << 16;
 
-/// Why an archive cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum TarError {
-    /// The stream failed.
     #[error("cannot read the archive")]
     Read(#[source] io::Error),
-    /// The stream ended within an entry.
-    #[error("the archive is cut off at byte {position}")]
+    /// The stream ended in the middle of an entry.
+    #[error("the archive is truncated at byte {position}")]
     Truncated {
-        /// How much was read.
+        /// Number of bytes read.
         position: u64,
     },
-    /// The archive is not well formed.
     #[error("the archive is malformed before byte {position}: {problem}")]
     Malformed {
-        /// How much was read.
+        /// Number of bytes read.
         position: u64,
-        /// The problem, for people.
         problem: &'static str,
     },
 }
 
-/// What kind of thing an entry is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// A regular file; its bytes follow.
+    /// A regular file, followed by its data.
     File,
-    /// A directory.
     Directory,
     /// A symbolic link to `link`.
     Symlink,
-    /// A second name of the entry `link`.
+    /// A hard link to the entry `link`.
     HardLink,
-    /// A character device.
     CharacterDevice,
-    /// A block device.
     BlockDevice,
     /// A named pipe.
     Fifo,
-    /// Something that this program does not know; its header's type byte.
+    /// An unsupported type, with the header's type flag.
     Unknown(u8),
 }
 
-/// A piece of a sparse file that holds data.
+/// A data segment of a sparse file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segment {
-    /// Where it begins in the file, in bytes.
+    /// Offset in the file, in bytes.
     pub offset: u64,
-    /// Its length in bytes.
+    /// Length in bytes.
     pub length: u64,
 }
 
-/// One entry's description. Names are bytes as they stand in the archive: nothing is resolved or cleaned.
+/// An entry's metadata. Names are the raw bytes from the archive and are not resolved or normalized.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its name.
     pub path: Vec<u8>,
-    /// Its kind.
     pub kind: Kind,
-    /// The target of a link, else empty.
+    /// The link target. Empty for other kinds.
     pub link: Vec<u8>,
-    /// Permission bits, with set-uid, set-gid and sticky.
+    /// Permission bits, including setuid, setgid and sticky.
     pub mode: u32,
-    /// Owner.
     pub user: u32,
-    /// Group.
     pub group: u32,
-    /// Time of last change: seconds since 1970 and nanoseconds.
+    /// The mtime, in seconds and nanoseconds since the Unix epoch.
     pub modified: (i64, u32),
     /// Major and minor number of a device.
     pub device: (u32, u32),
     /// Length of the file in bytes, holes included.
     pub size: u64,
-    /// For a sparse file, where its data goes, in order and without overlap. The stream holds only these pieces.
+    /// The data segments of a sparse file, sorted and non-overlapping. The stream contains only these segments.
     pub segments: Option<Vec<Segment>>,
     /// Extended attributes by name.
     pub attributes: BTreeMap<Vec<u8>, Vec<u8>>,
 }
 
-/// Reads entries; after `next_entry` gave one, reading from this gives that entry's bytes.
+/// Reads entries. After `next_entry`, `read` returns the data of that entry.
 pub struct TarReader<R> {
     reader: R,
     position: u64,
     data_left: u64,
     padding: u64,
     global: Records,
-    /// Access control lists in the form of GNU tar become attributes.
+    /// Whether to convert GNU tar ACL records to xattrs.
     has_acls: bool,
-    /// The mark at the end of the archive was read.
+    /// Whether the end-of-archive marker was read.
     has_end: bool,
 }
 
@@ -116,30 +105,30 @@ impl<R: Read> TarReader<R> {
         Self { reader, position: 0, data_left: 0, padding: 0, global, has_acls: false, has_end: false }
     }
 
-    /// The same, with access control lists as GNU tar writes them.
+    /// Like `new`, but also reads GNU tar ACL records.
     pub fn with_acls(reader: R) -> Self {
         Self { has_acls: true, ..Self::new(reader) }
     }
 
-    /// Whether the archive ended with its mark. Without it the archive may have been cut off between two entries.
+    /// Whether the end-of-archive marker was read. Without it, the archive may have been truncated between two entries.
     pub const fn has_end(&self) -> bool {
         self.has_end
     }
 
-    /// The comments about the whole archive that were read so far.
+    /// The global comments read so far.
     pub fn comments(&self) -> impl Iterator<Item = &[u8]> {
         self.global.iter().filter(|(key, _)| key == b"comment").map(|(_, value)| value.as_slice())
     }
 
-    /// The stream, positioned after what was read. Bytes after the end of the archive are still in it.
+    /// Returns the underlying stream. Any data after the end of the archive is still unread.
     pub fn into_inner(self) -> R {
         self.reader
     }
 
-    /// The next entry, or nothing at the end of the archive. What is left of the present entry's bytes is skipped.
+    /// Returns the next entry, or `None` at the end of the archive. Skips any unread data of the current entry.
     ///
     /// # Errors
-    /// When the stream fails or ends within an entry, and when the archive is malformed.
+    /// Fails if the stream fails or ends in the middle of an entry, or the archive is malformed.
     pub fn next_entry(&mut self) -> Result<Option<Entry>, TarError> {
         let mut long_name = None;
         let mut long_link = None;
@@ -149,7 +138,7 @@ impl<R: Read> TarReader<R> {
             self.skip_data()?;
             let Some(header) = self.header()? else {
                 return if described {
-                    Err(self.malformed("headers describe an entry that is missing"))
+                    Err(self.malformed("extended headers are not followed by an entry"))
                 } else {
                     Ok(None)
                 };
@@ -157,21 +146,21 @@ impl<R: Read> TarReader<R> {
             let field = header.as_old().size;
             let size = number(&field)
                 .and_then(|size| u64::try_from(size).ok())
-                .ok_or_else(|| self.malformed("an entry's size is no number"))?;
+                .ok_or_else(|| self.malformed("invalid entry size"))?;
             described = true;
             match header.entry_type() {
                 EntryType::GNULongName => long_name = Some(self.metadata_name(size)?),
                 EntryType::GNULongLink => long_link = Some(self.metadata_name(size)?),
                 EntryType::XHeader => {
                     let text = self.metadata(size)?;
-                    local = records(&text).ok_or_else(|| self.malformed("a PAX record is not well formed"))?;
+                    local = records(&text).ok_or_else(|| self.malformed("malformed PAX record"))?;
                 }
                 EntryType::XGlobalHeader => {
                     let text = self.metadata(size)?;
-                    let more = records(&text).ok_or_else(|| self.malformed("a PAX record is not well formed"))?;
+                    let more = records(&text).ok_or_else(|| self.malformed("malformed PAX record"))?;
                     self.global.extend(more);
                     if self.global.len() > 4096 {
-                        return Err(self.malformed("there are too many global PAX records"));
+                        return Err(self.malformed("too many global PAX records"));
                     }
                     described = false;
                 }
@@ -195,12 +184,10 @@ impl<R: Read> TarReader<R> {
             path: long_name.unwrap_or_else(|| header.path_bytes().into_owned()),
             kind: kind(header.entry_type()),
             link: long_link.unwrap_or_else(|| header.link_name_bytes().map_or_else(Vec::new, |link| link.into_owned())),
-            mode: number(&old.mode)
-                .map(|mode| (mode & 0o7777) as u32)
-                .ok_or_else(|| bad(self, "a mode is no number"))?,
-            user: identity(&old.uid).ok_or_else(|| bad(self, "a user id is no number"))?,
-            group: identity(&old.gid).ok_or_else(|| bad(self, "a group id is no number"))?,
-            modified: (number(&old.mtime).ok_or_else(|| bad(self, "a time is no number"))?, 0),
+            mode: number(&old.mode).map(|mode| (mode & 0o7777) as u32).ok_or_else(|| bad(self, "invalid mode"))?,
+            user: identity(&old.uid).ok_or_else(|| bad(self, "invalid user id"))?,
+            group: identity(&old.gid).ok_or_else(|| bad(self, "invalid group id"))?,
+            modified: (number(&old.mtime).ok_or_else(|| bad(self, "invalid timestamp"))?, 0),
             device: (0, 0),
             size,
             segments: None,
@@ -209,9 +196,8 @@ impl<R: Read> TarReader<R> {
         if matches!(entry.kind, Kind::CharacterDevice | Kind::BlockDevice) {
             let numbers = header.as_ustar().map(|header| (header.dev_major, header.dev_minor));
             let numbers = numbers.or_else(|| header.as_gnu().map(|header| (header.dev_major, header.dev_minor)));
-            let (major, minor) = numbers.ok_or_else(|| bad(self, "a device has no numbers"))?;
-            entry.device =
-                identity(&major).zip(identity(&minor)).ok_or_else(|| bad(self, "a device number is no number"))?;
+            let (major, minor) = numbers.ok_or_else(|| bad(self, "missing device numbers"))?;
+            entry.device = identity(&major).zip(identity(&minor)).ok_or_else(|| bad(self, "invalid device number"))?;
         }
         let mut stored = size;
         let mut sparse = PaxSparse::default();
@@ -229,12 +215,13 @@ impl<R: Read> TarReader<R> {
         }
         self.global = global;
         applied.map_err(|problem| self.malformed(problem))?;
-        // An old v7 archive marks directories by their name alone; a name that is cut in the header is whole by now.
+        // v7 archives mark directories only by a trailing slash. At this point the path is complete even if the header
+        // truncated it.
         if entry.kind == Kind::File && entry.path.ends_with(b"/") {
             entry.kind = Kind::Directory;
         }
 
-        // Only regular files have bytes after their header; some writers repeat a hard link's size.
+        // Only regular files have data. Some writers set a size on hard links anyway.
         self.set_data(if matches!(entry.kind, Kind::File | Kind::Unknown(_)) { stored } else { 0 })?;
         if header.entry_type() == EntryType::GNUSparse {
             self.gnu_sparse(header, &mut entry)?;
@@ -249,11 +236,11 @@ impl<R: Read> TarReader<R> {
                     .offset
                     .checked_add(segment.length)
                     .filter(|&next| segment.offset >= end && next <= entry.size);
-                end = next.ok_or_else(|| self.malformed("a sparse map overlaps or leaves its file"))?;
+                end = next.ok_or_else(|| self.malformed("a sparse map overlaps itself or exceeds the file size"))?;
                 total += segment.length;
             }
             if total != self.data_left {
-                return Err(self.malformed("a sparse map does not fit its data"));
+                return Err(self.malformed("a sparse map does not match its data size"));
             }
         } else if entry.kind == Kind::File {
             entry.size = stored;
@@ -263,13 +250,13 @@ impl<R: Read> TarReader<R> {
         Ok(entry)
     }
 
-    /// GNU's own format: the map is in the header and in blocks right after it.
+    /// The old GNU format, which stores the map in the header and the blocks that follow it.
     fn gnu_sparse(&mut self, header: &Header, entry: &mut Entry) -> Result<(), TarError> {
-        let Some(gnu) = header.as_gnu() else { return Err(self.malformed("a sparse file's header is not GNU's")) };
+        let Some(gnu) = header.as_gnu() else { return Err(self.malformed("a sparse file does not have a GNU header")) };
         let (stored, padding) = (self.data_left, self.padding);
         entry.size = number(&gnu.realsize)
             .and_then(|size| u64::try_from(size).ok())
-            .ok_or_else(|| self.malformed("a sparse file's size is no number"))?;
+            .ok_or_else(|| self.malformed("invalid sparse file size"))?;
         let mut segments = Vec::new();
         let mut add = |fields: &[tar::GnuSparseHeader]| {
             for field in fields.iter().filter(|field| field.offset[0] != 0 && field.numbytes[0] != 0) {
@@ -287,13 +274,13 @@ impl<R: Read> TarReader<R> {
             good = add(&extension.sparse);
             more = extension.isextended[0] == 1;
         }
-        good.ok_or_else(|| self.malformed("a sparse map is not well formed"))?;
+        good.ok_or_else(|| self.malformed("malformed sparse map"))?;
         (self.data_left, self.padding) = (stored, padding);
         entry.segments = Some(segments);
         Ok(())
     }
 
-    /// The three formats in PAX records; the newest keeps its map in front of the data.
+    /// The three PAX sparse formats. The newest stores its map before the data.
     fn pax_sparse(&mut self, sparse: PaxSparse, entry: &mut Entry) -> Result<(), TarError> {
         if entry.kind != Kind::File {
             return Ok(());
@@ -314,8 +301,7 @@ impl<R: Read> TarReader<R> {
                     && let Some(end) = text.iter().position(|&byte| byte == b'\n')
                 {
                     let line: Vec<u8> = text.drain(..=end).collect();
-                    let value =
-                        decimal(&line[..end]).ok_or_else(|| self.malformed("a sparse map is not well formed"))?;
+                    let value = decimal(&line[..end]).ok_or_else(|| self.malformed("malformed sparse map"))?;
                     if numbers.is_empty() {
                         let count = usize::try_from(value).ok().filter(|&count| count <= SEGMENT_LIMIT);
                         wanted += 2 * count.ok_or_else(|| self.malformed("a sparse map is too long"))?;
@@ -323,7 +309,7 @@ impl<R: Read> TarReader<R> {
                     numbers.push(value);
                 }
                 if text.len() > 64 && numbers.len() < wanted && !text.contains(&b'\n') {
-                    return Err(self.malformed("a sparse map is not well formed"));
+                    return Err(self.malformed("malformed sparse map"));
                 }
             }
             numbers.remove(0);
@@ -334,7 +320,7 @@ impl<R: Read> TarReader<R> {
             sparse.numbers
         };
         if numbers.len() % 2 != 0 || numbers.len() / 2 > SEGMENT_LIMIT {
-            return Err(self.malformed("a sparse map is not well formed"));
+            return Err(self.malformed("malformed sparse map"));
         }
         entry.size = sparse.size.ok_or_else(|| self.malformed("a sparse file has no size"))?;
         entry.segments = Some(numbers.chunks(2).map(|pair| Segment { offset: pair[0], length: pair[1] }).collect());
@@ -347,7 +333,7 @@ impl<R: Read> TarReader<R> {
         let mut filled = 0;
         while filled < bytes.len() {
             match self.reader.read(&mut bytes[filled..]) {
-                // Some writers leave out the blocks of zeros at the end.
+                // Some writers omit the trailing zero blocks.
                 Ok(0) if filled == 0 => return Ok(None),
                 Ok(0) => return Err(TarError::Truncated { position: self.position }),
                 Ok(count) => {
@@ -368,7 +354,7 @@ impl<R: Read> TarReader<R> {
         };
         let stated = number(&bytes[148..156]);
         if stated != Some(sum(false)) && stated != Some(sum(true)) {
-            return Err(self.malformed("a header's checksum is wrong"));
+            return Err(self.malformed("header checksum mismatch"));
         }
         Ok(Some(header))
     }
@@ -403,7 +389,8 @@ impl<R: Read> TarReader<R> {
         (self.data_left, self.padding) = (0, 0);
         let skipped = io::copy(&mut (&mut self.reader).take(wanted), &mut io::sink()).map_err(TarError::Read)?;
         self.position += skipped;
-        // Docker's CLI and umoci end an archive with the last byte of its last file. A part of the padding is a cut.
+        // Docker's CLI and umoci end an archive right after the last file's data, so missing padding is accepted.
+        // Partial padding means truncation.
         if skipped != content && skipped != wanted {
             Err(TarError::Truncated { position: self.position })
         } else {
@@ -463,7 +450,7 @@ fn unescape_attribute_name(mut name: &[u8]) -> Vec<u8> {
     }
 }
 
-/// The attribute itself takes precedence over its text.
+/// An ACL stored as an xattr takes precedence over its text form.
 fn apply_acl(entry: &mut Entry, key: &[u8], value: &[u8]) {
     let Some((_, attribute)) = super::acl::KEYS.iter().find(|(text, _)| text.as_bytes() == key) else { return };
     if !entry.attributes.contains_key(attribute.as_bytes())
@@ -484,27 +471,27 @@ fn apply_record(
         entry.attributes.insert(name.to_vec(), value.to_vec());
         return Ok(());
     }
-    // A record without a value takes back what a global record set.
+    // An empty value cancels the corresponding global record.
     if value.is_empty() {
         return Ok(());
     }
     match key {
         b"path" | b"GNU.sparse.name" => entry.path = value.to_vec(),
         b"linkpath" => entry.link = value.to_vec(),
-        b"size" => *stored = decimal(value).ok_or("a PAX size is no number")?,
-        b"uid" => entry.user = small(value).ok_or("a PAX user id is no number")?,
-        b"gid" => entry.group = small(value).ok_or("a PAX group id is no number")?,
-        b"mtime" => entry.modified = timestamp(value).ok_or("a PAX time is no number")?,
+        b"size" => *stored = decimal(value).ok_or("invalid PAX size")?,
+        b"uid" => entry.user = small(value).ok_or("invalid PAX user id")?,
+        b"gid" => entry.group = small(value).ok_or("invalid PAX group id")?,
+        b"mtime" => entry.modified = timestamp(value).ok_or("invalid PAX timestamp")?,
         b"GNU.sparse.major" => sparse.in_data = value == b"1",
         b"GNU.sparse.size" | b"GNU.sparse.realsize" => {
-            sparse.size = Some(decimal(value).ok_or("a sparse file's size is no number")?);
+            sparse.size = Some(decimal(value).ok_or("invalid sparse file size")?);
         }
         b"GNU.sparse.offset" | b"GNU.sparse.numbytes" => {
-            sparse.numbers.push(decimal(value).ok_or("a sparse map is not well formed")?);
+            sparse.numbers.push(decimal(value).ok_or("malformed sparse map")?);
         }
         b"GNU.sparse.map" => {
             for number in value.split(|&byte| byte == b',') {
-                sparse.numbers.push(decimal(number).ok_or("a sparse map is not well formed")?);
+                sparse.numbers.push(decimal(number).ok_or("malformed sparse map")?);
             }
         }
         _ => {}
@@ -540,7 +527,7 @@ fn records(mut text: &[u8]) -> Option<Records> {
     Some(found)
 }
 
-/// A header's number: octal digits between blanks and zeros, or base 256 where the first bit is set.
+/// Parses a numeric header field: octal digits padded with spaces or NULs, or base 256 if the high bit is set.
 fn number(field: &[u8]) -> Option<i64> {
     let (&first, rest) = field.split_first()?;
     if first & 0x80 != 0 {
@@ -571,7 +558,7 @@ fn small(text: &[u8]) -> Option<u32> {
     u32::try_from(decimal(text)?).ok()
 }
 
-/// Seconds with an optional fraction, perhaps before 1970; the nanoseconds of the answer always count upwards.
+/// Parses possibly negative seconds with an optional fraction. The returned nanoseconds are always non-negative.
 fn timestamp(text: &[u8]) -> Option<(i64, u32)> {
     let (negative, text) = text.strip_prefix(b"-").map_or((false, text), |rest| (true, rest));
     let mut parts = text.splitn(2, |&byte| byte == b'.');

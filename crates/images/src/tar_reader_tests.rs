@@ -60,7 +60,7 @@ fn pax_records_override_the_header_and_hold_any_byte() {
             record("SCHILY.xattr.security.capability", &capability),
             record("size", b"3"),
         ],
-        // A writer that cannot express the size in the header leaves another there.
+        // A writer that cannot fit the size in the header stores a different value there.
         &block(EntryType::Regular, "short", 0),
         b"abc",
     );
@@ -160,7 +160,7 @@ fn a_gnu_sparse_map_continues_after_the_header() {
 }
 
 #[test]
-fn a_sparse_map_that_lies_is_refused() {
+fn inconsistent_sparse_map_is_rejected() {
     for map in ["10,4,12,2", "100,6,10,0", "0,7", "199,6", "18446744073709551615,6", "10,4,100", "a,6"] {
         let archive = with_records(
             &[record("GNU.sparse.size", b"200"), record("GNU.sparse.map", map.as_bytes())],
@@ -173,7 +173,7 @@ fn a_sparse_map_that_lies_is_refused() {
 }
 
 #[test]
-fn metadata_of_any_size_is_never_read_into_memory() {
+fn oversized_metadata_is_never_read_into_memory() {
     for entry_type in [EntryType::XHeader, EntryType::XGlobalHeader, EntryType::GNULongName, EntryType::GNULongLink] {
         let header = block(entry_type, "x", 1 << 33);
         let mut reader = TarReader::new(header.as_bytes().chain(io::repeat(0)));
@@ -182,7 +182,7 @@ fn metadata_of_any_size_is_never_read_into_memory() {
 }
 
 #[test]
-fn a_cut_archive_is_an_error_wherever_it_is_cut() {
+fn truncation_at_any_offset_is_an_error() {
     let archive = with_records(&[record("path", b"name")], &block(EntryType::Regular, "f", 600), &[7; 600]);
     for length in [100, 511, 513, 1024, 1100, 1600, 2300] {
         let mut reader = TarReader::new(&archive[..length]);
@@ -198,7 +198,7 @@ fn a_cut_archive_is_an_error_wherever_it_is_cut() {
 }
 
 #[test]
-fn times_before_1970_count_upwards() {
+fn times_before_1970_have_non_negative_nanoseconds() {
     assert_eq!(timestamp(b"-1.25"), Some((-2, 750_000_000)));
     assert_eq!(timestamp(b"-3"), Some((-3, 0)));
     assert_eq!(timestamp(b"5.0000000019"), Some((5, 1)));
@@ -210,9 +210,9 @@ fn times_before_1970_count_upwards() {
 
 proptest! {
     #[test]
-    fn no_bytes_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..4096), fix in any::<bool>()) {
+    fn arbitrary_bytes_do_not_panic(mut bytes in prop::collection::vec(any::<u8>(), 0..4096), fix in any::<bool>()) {
         if fix {
-            // Give each block a valid checksum so that the parts behind it are reached.
+            // Give each block a valid checksum so that parsing gets past that check.
             for block in bytes.chunks_exact_mut(512) {
                 block[148..156].fill(b' ');
                 block[124..136].copy_from_slice(b"00000000100\0");
@@ -227,7 +227,7 @@ proptest! {
     }
 
     #[test]
-    fn what_the_tar_crate_writes_is_read_back(
+    fn reads_archives_written_by_the_tar_crate(
         names in prop::collection::btree_set("[a-z]{1,80}(/[a-z]{1,80}){0,3}", 1..6),
         data in prop::collection::vec(any::<u8>(), 0..1500),
     ) {

@@ -7,11 +7,11 @@ use super::acl;
 use super::tar_reader::{Entry, Kind, Segment};
 
 const BLOCK: usize = 512;
-/// The largest number of eight octal digits' field, and of one with twelve.
+/// The largest values that fit in 8-byte and 12-byte octal fields.
 const SMALL: u64 = 0o7_777_777;
 const LARGE: u64 = 0o77_777_777_777;
 
-/// Writes entries; after `entry`, writing to this gives that entry's bytes.
+/// Writes entries. After `entry`, `write` takes the data of that entry.
 pub struct TarWriter<W> {
     writer: W,
     left: u64,
@@ -25,15 +25,15 @@ impl<W: Write> TarWriter<W> {
         Self { writer, left: 0, padding: 0, has_acls: false }
     }
 
-    /// The same, with access control lists also in the form of GNU tar.
+    /// Like `new`, but also writes ACLs as GNU tar records.
     pub fn with_acls(writer: W) -> Self {
         Self { has_acls: true, ..Self::new(writer) }
     }
 
-    /// Writes a comment about the whole archive, which other programs ignore. It is made of everything written until now.
+    /// Writes a global comment, which other programs ignore. `make` computes it from the underlying writer.
     ///
     /// # Errors
-    /// When the stream fails, or the entry before is not whole.
+    /// Fails if the stream fails or the previous entry is incomplete.
     pub fn comment(&mut self, make: impl FnOnce(&W) -> String) -> io::Result<()> {
         self.end_entry()?;
         let mut records = Vec::new();
@@ -47,10 +47,10 @@ impl<W: Write> TarWriter<W> {
         self.writer.write_all(&vec![0; padding(records.len() as u64)])
     }
 
-    /// Begins an entry. If it is a file, its `size` bytes follow, or those of its segments.
+    /// Starts an entry. For a file, the caller must then write `size` bytes, or the data of its segments.
     ///
     /// # Errors
-    /// When the stream fails, or the entry before is not whole.
+    /// Fails if the stream fails or the previous entry is incomplete.
     pub fn entry(&mut self, entry: &Entry) -> io::Result<()> {
         self.end_entry()?;
         let segments = entry.segments.as_deref().filter(|_| entry.kind == Kind::File);
@@ -62,7 +62,7 @@ impl<W: Write> TarWriter<W> {
         };
         let size = data + map.len() as u64;
         let mut records = Vec::new();
-        // A program that does not know the format shows by the name that the map comes first.
+        // A reader without sparse support extracts the file under this name, which signals that it starts with the map.
         let path = match segments {
             Some(_) => [b"GNUSparseFile.0/", last_part(&entry.path)].concat(),
             None => entry.path.clone(),
@@ -122,15 +122,15 @@ impl<W: Write> TarWriter<W> {
 
     fn end_entry(&mut self) -> io::Result<()> {
         if self.left > 0 {
-            return Err(io::Error::other(format!("an entry of the archive lacks {} bytes", self.left)));
+            return Err(io::Error::other(format!("an archive entry is missing {} bytes", self.left)));
         }
         self.writer.write_all(&vec![0; std::mem::take(&mut self.padding)])
     }
 
-    /// Ends the archive. The stream is given back.
+    /// Finishes the archive and returns the stream.
     ///
     /// # Errors
-    /// When the stream fails, or the last entry is not whole.
+    /// Fails if the stream fails or the last entry is incomplete.
     pub fn finish(mut self) -> io::Result<W> {
         self.end_entry()?;
         self.writer.write_all(&[0; 2 * BLOCK])?;
@@ -143,7 +143,7 @@ impl<W: Write> Write for TarWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let wanted = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
         if wanted == 0 && !bytes.is_empty() {
-            return Err(io::Error::other("an entry of the archive is longer than its header"));
+            return Err(io::Error::other("an archive entry is longer than the size in its header"));
         }
         let count = self.writer.write(bytes.get(..wanted).unwrap_or(bytes))?;
         self.left -= count as u64;
@@ -155,7 +155,7 @@ impl<W: Write> Write for TarWriter<W> {
     }
 }
 
-/// As GNU tar does, because `=` ends the key of a PAX record.
+/// Escapes the name as GNU tar does, because `=` terminates the key of a PAX record.
 fn escape_attribute_name(name: &[u8]) -> Vec<u8> {
     let escaped = name.iter().flat_map(|byte| match byte {
         b'%' => b"%25",
@@ -166,11 +166,11 @@ fn escape_attribute_name(name: &[u8]) -> Vec<u8> {
 }
 
 fn padding(size: u64) -> usize {
-    // Less than a block.
+    // Always less than one block.
     usize::try_from((BLOCK as u64 - size % BLOCK as u64) % BLOCK as u64).unwrap_or(0)
 }
 
-/// The number of segments, and the position and length of each, in whole blocks.
+/// Encodes the segment count followed by each offset and length, padded to whole blocks.
 fn sparse_map(segments: &[Segment]) -> Vec<u8> {
     let mut map = format!("{}\n", segments.len()).into_bytes();
     for segment in segments {
@@ -201,7 +201,7 @@ fn record(records: &mut Vec<u8>, key: &[u8], value: &[u8]) {
     records.push(b'\n');
 }
 
-/// Seconds with decimals; the nanoseconds count upwards also before 1970.
+/// Formats a timestamp as decimal seconds. `nanoseconds` is non-negative even before 1970.
 fn time_text(seconds: i64, nanoseconds: u32) -> String {
     let total = i128::from(seconds) * 1_000_000_000 + i128::from(nanoseconds);
     let sign = if total < 0 { "-" } else { "" };
@@ -304,7 +304,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read(entries in proptest::collection::vec(an_entry(), 0..6)) {
+        fn written_entries_round_trip(entries in proptest::collection::vec(an_entry(), 0..6)) {
             let mut writer = TarWriter::new(Vec::new());
             for (entry, data) in &entries {
                 writer.entry(entry).unwrap();
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_has_as_many_bytes_as_it_says() {
+    fn entry_data_must_match_its_size() {
         let entry = Entry { size: 3, ..plain(b"file") };
         let mut writer = TarWriter::new(Vec::new());
         writer.entry(&entry).unwrap();

@@ -1,4 +1,4 @@
-//! Events of images.
+//! Image events.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -12,50 +12,41 @@ use super::records::{Record, Records};
 use super::selection::is_tag;
 use super::store::{Image, Inner};
 
-/// What happens to images.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageEvent {
-    /// It came from a registry.
     Pulled,
-    /// It went to one.
     Pushed,
-    /// It has one more name.
     Tagged,
-    /// It has one name less.
     Untagged,
-    /// It is gone.
     Removed,
-    /// It came out of an archive of images.
+    /// Loaded from an image archive.
     Loaded,
-    /// It was made of an archive of files.
+    /// Imported from a root file system archive.
     Imported,
-    /// It was written into an archive.
+    /// Saved to an archive.
     Saved,
-    /// A build made it.
+    /// Created by a build.
     Created,
 }
 
-/// An image to which something happened.
+/// An event and the image it concerns.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangedImage {
-    /// Its identifier; where it comes from or goes to a registry, its name.
+    /// The image id, or its name for pull and push events.
     pub id: String,
-    /// As people call it.
+    /// The short form of the name.
     pub name: String,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// The event.
     pub kind: ImageEvent,
 }
 
-/// Hears what happens to images.
+/// Receives image events.
 pub trait ImageWitness: fmt::Debug + Send + Sync {
-    /// It has just happened.
     fn image_changed(&self, image: ChangedImage);
 }
 
-/// The witness, once there is one. Only the first counts.
+/// Holds the listener, which can be set only once.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Teller(pub(super) Arc<OnceLock<Arc<dyn ImageWitness>>>);
 
@@ -67,13 +58,13 @@ impl Teller {
     }
 }
 
-/// A full name as people write it.
+/// The short form of a fully qualified name.
 pub(super) fn familiar(name: &str) -> String {
     name.parse().map_or_else(|_| name.to_owned(), |name: Reference| name.familiar())
 }
 
 impl Inner {
-    /// Tells of an image that is kept.
+    /// Emits an event for a stored image.
     pub(super) fn tell(&self, record: &Record, name: &str, kind: ImageEvent) {
         self.teller.tell(|| {
             let text = self.blobs.read(&record.config, CONFIGURATION_LIMIT).unwrap_or_default();
@@ -82,7 +73,7 @@ impl Inner {
         });
     }
 
-    /// Tells of names that images have no more. `before` is what was recorded when they had them.
+    /// Emits events for removed names. `before` holds the records from before the removal.
     pub(super) fn tell_untagged(&self, before: &Records, names: &[String]) {
         for name in names.iter().filter(|name| is_tag(name)) {
             let record = before.names.get(name).and_then(|manifest| before.images.get(manifest));
@@ -92,7 +83,7 @@ impl Inner {
         }
     }
 
-    /// Tells of an image that has just been made or read.
+    /// Emits an event for an image that was just created or loaded.
     pub(super) fn tell_image(&self, image: &Image, name: &str, kind: ImageEvent) {
         self.teller.tell(|| {
             let labels = stack_oci::image_defaults(&image.raw_config).map(|found| found.labels).unwrap_or_default();
@@ -100,7 +91,7 @@ impl Inner {
         });
     }
 
-    /// Tells of an image that came from a registry or went to one: it is called by its name alone.
+    /// Emits a pull or push event, which identifies the image only by name.
     pub(super) fn tell_transfer(&self, reference: &Reference, kind: ImageEvent) {
         self.teller.tell(|| {
             let name = familiar(&reference.name());

@@ -24,27 +24,27 @@ use super::owners::Owners;
 use super::tar_reader::{Entry, Kind, TarError, TarReader};
 use super::user_namespace::{in_user_namespace, opaque_xattr};
 
-/// Starts the name of a marker in a layer's archive (OCI image specification, "Whiteouts").
+/// Name prefix of whiteout markers in a layer archive (OCI image specification, "Whiteouts").
 pub(crate) const WHITEOUT: &[u8] = b".wh.";
-/// Hides everything that lower layers have in the directory it lies in.
+/// Hides the contents of the containing directory in all lower layers.
 pub(crate) const OPAQUE: &[u8] = b".wh..wh..opq";
-/// How deep a layer's tree may be: removing it must not need more open directories than a process may have.
+/// Maximum directory depth of a layer, so that removing it stays within the open file limit.
 pub(crate) const DEPTH_LIMIT: usize = 256;
-/// How many bytes the names of all directories of a layer may have together: they are kept in memory.
+/// Maximum total size of a layer's directory names, which are held in memory.
 const REMEMBERED_LIMIT: usize = 256 << 20;
-/// How many symbolic links one name may pass through, as the kernel's own limit.
+/// Maximum number of symlinks followed while resolving a path. Matches the kernel's limit.
 pub(crate) const LINK_LIMIT: usize = 40;
 const ACCESS_ACL: &CStr = c"system.posix_acl_access";
 const DEFAULT_ACL: &CStr = c"system.posix_acl_default";
 
-/// How much one layer may hold.
+/// Size limits for one layer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct UnpackLimits {
-    /// Entries of the archive.
+    /// Number of archive entries.
     pub entries: u64,
-    /// Bytes of file content, holes not counted.
+    /// Bytes of file data, excluding holes.
     pub bytes: u64,
-    /// The length of one file in bytes, with its holes.
+    /// Size of a single file in bytes, including holes.
     pub length: u64,
 }
 
@@ -54,42 +54,37 @@ impl Default for UnpackLimits {
     }
 }
 
-/// What was unpacked.
+/// Statistics of an unpacked archive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct Unpacked {
-    /// Entries of the archive.
+    /// Number of archive entries.
     pub entries: u64,
-    /// Bytes of file content, holes not counted.
+    /// Bytes of file data, excluding holes.
     pub bytes: u64,
-    /// Whether the archive describes the root directory itself, so that its mode and owner mean something.
+    /// Whether the archive has an entry for the root directory, so that its mode and owner are meaningful.
     pub describes_root: bool,
 }
 
-/// Why a layer could not be unpacked.
 #[derive(Debug, thiserror::Error)]
 pub enum UnpackError {
-    /// The archive cannot be read.
     #[error("cannot read the layer's archive")]
     Archive(#[from] TarError),
-    /// The file system refused an entry.
+    /// An I/O error while creating an entry.
     #[error("cannot {action} `{}`", path.display())]
     Io {
-        /// What was attempted, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
         /// The entry's name in the archive.
         path: PathBuf,
-        /// The answer.
         source: io::Error,
     },
-    /// An entry is not acceptable.
-    #[error("refused entry `{}`: {problem}", path.display())]
+    #[error("rejected entry `{}`: {problem}", path.display())]
     Refused {
         /// The entry's name in the archive.
         path: PathBuf,
-        /// The problem, for people.
         problem: &'static str,
     },
-    /// A directory is in the way of something else, or the other way around.
+    /// An entry would replace a directory with a non-directory, or vice versa.
     #[error(
         "cannot overwrite {} \"{}\" with {} \"{}\"",
         if *was_directory { "directory" } else { "non-directory" },
@@ -98,19 +93,17 @@ pub enum UnpackError {
         directory.display()
     )]
     OtherKind {
-        /// What is in the way.
+        /// The conflicting path.
         path: PathBuf,
-        /// The directory that is unpacked into.
+        /// The destination directory.
         directory: PathBuf,
-        /// It is a directory.
+        /// Whether the existing path is a directory.
         was_directory: bool,
     },
-    /// The layer is larger than allowed.
     #[error("the layer has more than {limit} {what}")]
     TooLarge {
-        /// What there is too much of.
+        /// The unit of the exceeded limit.
         what: &'static str,
-        /// How much is allowed.
         limit: u64,
     },
 }
@@ -126,10 +119,10 @@ impl UnpackError {
     }
 }
 
-/// Unpacks an archive into `root`, an empty directory of mode 0755. The archive is read to its end marker.
+/// Unpacks an archive into `root`, an empty directory with mode 0755. Reads up to the end-of-archive marker.
 ///
 /// # Errors
-/// When the archive is damaged or hostile, or the file system refuses; what was unpacked until then stays in `root`.
+/// Fails if the archive is corrupt or malicious, or on an I/O error. Entries already unpacked remain in `root`.
 pub fn unpack<R: Read>(archive: &mut TarReader<R>, root: &Path, limits: UnpackLimits) -> Result<Unpacked, UnpackError> {
     let mut unpacker = Unpacker::new(root, limits)?;
     while let Some(entry) = archive.next_entry()? {
@@ -138,31 +131,31 @@ pub fn unpack<R: Read>(archive: &mut TarReader<R>, root: &Path, limits: UnpackLi
     unpacker.finish()
 }
 
-/// How an archive is unpacked into a root file system that is there, of a container that may be running.
+/// Options for extracting into an existing root file system, possibly that of a running container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Extraction {
-    /// The directory in the root that entries go into, without a leading slash. No entry leaves it by its name; links that
-    /// are there already are followed within the root.
+    /// The destination directory, relative to the root and without a leading slash. Entry names cannot escape it, but
+    /// existing symlinks are followed within the root.
     pub directory: Vec<u8>,
-    /// Who owns everything, in place of those that the archive names.
+    /// Overrides the owner of every entry.
     pub owner: Option<(u32, u32)>,
-    /// A directory is not replaced by something else, nor the other way around.
+    /// Never replace a directory with a non-directory, or vice versa.
     pub keeps_kinds: bool,
-    /// A directory that is there keeps its owner, mode and times.
+    /// Existing directories keep their owner, mode and timestamps.
     pub keeps_directories: bool,
-    /// How the owners relate to those on the host.
+    /// The mapping from archive owners to host owners.
     pub owners: Owners,
-    /// Devices are made, too.
+    /// Whether to create device nodes.
     pub devices: bool,
-    /// The directory gets the owner, mode and times that the archive gives it, and everything keeps all attributes of file
-    /// systems.
+    /// Apply the archive's owner, mode and timestamps to the destination directory, and preserve all file system
+    /// xattrs.
     pub is_volume: bool,
 }
 
-/// Unpacks an archive into a directory of the file system whose root is `root`. The archive is read to its end marker.
+/// Extracts an archive into a directory under `root`. Reads up to the end-of-archive marker.
 ///
 /// # Errors
-/// When the archive is damaged or hostile, or the file system refuses; what was unpacked until then stays.
+/// Fails if the archive is corrupt or malicious, or on an I/O error. Entries already extracted remain.
 pub fn extract<R: Read>(
     archive: &mut TarReader<R>,
     root: OwnedFd,
@@ -180,26 +173,26 @@ pub fn extract<R: Read>(
 }
 
 struct Unpacker {
-    /// Set where this is no new layer.
+    /// Set when extracting into an existing file system instead of a new layer.
     into: Option<Extraction>,
     root: OwnedFd,
     root_path: PathBuf,
-    /// The directory that the last entry was put into: archives list a directory's entries one after the other.
+    /// Cached parent directory of the previous entry, since archives list a directory's entries consecutively.
     parent: Option<(Vec<u8>, OwnedFd)>,
-    /// Times of directories, set at the end because making entries changes them.
+    /// Directory mtimes, applied at the end because creating entries changes them.
     directory_times: BTreeMap<Vec<u8>, (i64, u32)>,
-    /// Bytes of the names in `directory_times`.
+    /// Total size of the names in `directory_times`.
     remembered: usize,
     unpacked: Unpacked,
     limits: UnpackLimits,
     lost_attributes: u64,
-    /// The archive gave a directory a default ACL, which the kernel passes on to what is created in it.
+    /// Whether the archive set a default ACL on a directory, which new entries then inherit.
     has_default_acl: bool,
 }
 
-/// An entry's name, split and checked.
+/// An entry's path, split and validated.
 pub(crate) struct EntryName<'a> {
-    /// The directory, as it stands in the archive, without a leading slash.
+    /// The parent directory as written in the archive, without a leading slash.
     pub parent: Vec<u8>,
     /// The last component; empty for the root itself.
     pub name: &'a [u8],
@@ -213,7 +206,7 @@ impl Unpacker {
     }
 
     fn of(root: OwnedFd, limits: UnpackLimits) -> nix::Result<Self> {
-        // The kernel says where a directory is by its true path; the name that it was opened by may pass through links.
+        // The kernel reports canonical paths, while the path used to open the root may contain symlinks.
         let root_path = real_path(&root)?;
         Ok(Self {
             into: None,
@@ -229,12 +222,12 @@ impl Unpacker {
         })
     }
 
-    /// An entry as it is to be put into a container; `None` is the directory itself that is unpacked into.
+    /// Rewrites an entry for extraction into a container. `None` means the destination directory itself.
     fn placed(&self, mut entry: Entry) -> Result<Option<Entry>, UnpackError> {
         let Some(into) = &self.into else { return Ok(Some(entry)) };
         let below = |path: &[u8]| below(path).map(|path| joined(&into.directory, &path));
         let Some(path) = below(&entry.path) else {
-            return Err(refused(&entry.path, "its name leads out of the directory that it is copied into"));
+            return Err(refused(&entry.path, "its path escapes the destination directory"));
         };
         if path == into.directory {
             return match entry.kind {
@@ -243,18 +236,18 @@ impl Unpacker {
                     Ok(Some(entry))
                 }
                 Kind::Directory => Ok(None),
-                _ => Err(refused(&entry.path, "the directory that is copied into can only be a directory")),
+                _ => Err(refused(&entry.path, "the destination must be a directory")),
             };
         }
         match entry.kind {
             Kind::CharacterDevice | Kind::BlockDevice if !into.devices => {
-                let problem = "a device cannot be copied into a container: give it to the container with `--device`";
+                let problem = "a device cannot be copied into a container: add it with `--device`";
                 return Err(refused(&entry.path, problem));
             }
             Kind::HardLink => {
                 entry.link = below(&entry.link)
                     .filter(|link| *link != into.directory)
-                    .ok_or_else(|| refused(&entry.path, "its target is not in the directory that it is copied into"))?;
+                    .ok_or_else(|| refused(&entry.path, "its target is outside the destination directory"))?;
             }
             Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => {}
             Kind::File | Kind::Directory | Kind::Symlink | Kind::Unknown(_) => {}
@@ -264,7 +257,7 @@ impl Unpacker {
             (entry.user, entry.group) = (user, group);
         }
         let (Some(user), Some(group)) = (into.owners.on_host(entry.user), into.owners.on_host(entry.group)) else {
-            return Err(refused(&entry.path, "its owner is none that the container's user namespace has"));
+            return Err(refused(&entry.path, "its owner is not mapped in the container's user namespace"));
         };
         (entry.user, entry.group) = (user, group);
         for (name, value) in &mut entry.attributes {
@@ -273,7 +266,7 @@ impl Unpacker {
         Ok(Some(entry))
     }
 
-    /// Refuses an entry that would replace a directory by something else, or the other way around, where that is asked for.
+    /// If requested, rejects an entry that would replace a directory with a non-directory, or vice versa.
     fn check_kind(&self, entry: &Entry, parent: &OwnedFd, name: &[u8]) -> Result<(), UnpackError> {
         let Some(into) = self.into.as_ref().filter(|into| into.keeps_kinds) else { return Ok(()) };
         let Ok(found) = fstatat(parent, OsStr::from_bytes(name), AtFlags::AT_SYMLINK_NOFOLLOW) else { return Ok(()) };
@@ -306,10 +299,10 @@ impl Unpacker {
         answer
     }
 
-    /// The directory itself that the layer is unpacked into.
+    /// Handles the entry for the layer's root directory.
     fn root_entry(&mut self, entry: &Entry) -> Result<(), UnpackError> {
         if entry.kind != Kind::Directory {
-            return Err(refused(&entry.path, "the root can only be a directory"));
+            return Err(refused(&entry.path, "the root must be a directory"));
         }
         let root = self.root.try_clone().map_err(|source| io_failure("open", &entry.path, source))?;
         self.describe(entry, &root)?;
@@ -320,24 +313,27 @@ impl Unpacker {
 
     fn whiteout(&mut self, entry: &Entry, parent: &OwnedFd, name: &[u8], hidden: &[u8]) -> Result<(), UnpackError> {
         if name == OPAQUE {
-            return set_opaque(parent).map_err(|errno| failure("mark as opaque the directory of", &entry.path, errno));
+            return set_opaque(parent)
+                .map_err(|errno| failure("set the opaque flag on the directory of", &entry.path, errno));
         }
-        // Further names of this form are aufs' own bookkeeping and describe nothing of the image.
+        // Other names with this prefix are aufs metadata and not part of the image.
         if hidden.starts_with(WHITEOUT) {
             return Ok(());
         }
         if matches!(hidden, b"" | b"." | b"..") {
-            return Err(refused(&entry.path, "a whiteout needs the name of a file"));
+            return Err(refused(&entry.path, "a whiteout must name a file"));
         }
         match mknodat(parent, OsStr::from_bytes(hidden), SFlag::S_IFCHR, Mode::empty(), 0) {
             Ok(()) => Ok(()),
-            // A whiteout never hides what its own layer brings, only what is below that.
+            // A whiteout only hides files in lower layers, never files in its own layer.
             Err(Errno::EEXIST) => match open_directory(parent, hidden) {
-                Ok(directory) => set_opaque(&directory).map_err(|errno| failure("mark as opaque", &entry.path, errno)),
+                Ok(directory) => {
+                    set_opaque(&directory).map_err(|errno| failure("set the opaque flag on", &entry.path, errno))
+                }
                 Err(Errno::ENOTDIR | Errno::ELOOP) => Ok(()),
                 Err(errno) => Err(failure("open", &entry.path, errno)),
             },
-            Err(errno) => Err(failure("make the whiteout", &entry.path, errno)),
+            Err(errno) => Err(failure("create the whiteout", &entry.path, errno)),
         }
     }
 
@@ -352,14 +348,16 @@ impl Unpacker {
                     return Err(refused(&entry.path, "a symbolic link needs a target"));
                 }
                 let target = OsStr::from_bytes(&entry.link);
-                self.replacing(entry, parent, name, "make the symbolic link", || symlinkat(target, parent, file_name))?;
+                self.replacing(entry, parent, name, "create the symbolic link", || {
+                    symlinkat(target, parent, file_name)
+                })?;
                 self.describe_name(entry, parent, name)
             }
-            // Old base images have nodes in /dev, which no container sees. Docker leaves them out too.
+            // Old base images have device nodes in /dev, which containers never see. Docker skips them too.
             Kind::CharacterDevice | Kind::BlockDevice
                 if self.into.is_none() && entry.device != (0, 0) && in_user_namespace() =>
             {
-                tracing::info!(path = %entry.path.escape_ascii(), "a device node is left out in a user namespace");
+                tracing::info!(path = %entry.path.escape_ascii(), "skipping a device node in a user namespace");
                 Ok(())
             }
             Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => {
@@ -370,7 +368,7 @@ impl Unpacker {
                 };
                 let device = makedev(u64::from(device.0), u64::from(device.1));
                 let make = || mknodat(parent, file_name, flag, Mode::empty(), device);
-                self.replacing(entry, parent, name, "make the node", make)?;
+                self.replacing(entry, parent, name, "create the node", make)?;
                 self.describe_name(entry, parent, name)
             }
             Kind::Unknown(_) => Err(refused(&entry.path, "its type is unknown")),
@@ -380,7 +378,7 @@ impl Unpacker {
     fn file(&mut self, entry: &Entry, parent: &OwnedFd, name: &[u8], data: &mut impl Read) -> Result<(), UnpackError> {
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         let open = || openat(parent, OsStr::from_bytes(name), flags, Mode::from_bits_truncate(0o600));
-        let mut file = File::from(self.replacing(entry, parent, name, "make the file", open)?);
+        let mut file = File::from(self.replacing(entry, parent, name, "create the file", open)?);
         if entry.size > self.limits.length {
             return Err(UnpackError::TooLarge { what: "bytes in one file", limit: self.limits.length });
         }
@@ -410,14 +408,14 @@ impl Unpacker {
             Ok(_) if self.into.as_ref().is_some_and(|into| into.keeps_directories) => return Ok(()),
             Ok(directory) => directory,
             Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => {
-                // A whiteout before it hid the name below; a directory in its place must go on hiding it.
+                // A directory that replaces a whiteout must be opaque, so that the lower layers stay hidden.
                 let hides = is_whiteout(parent, name);
-                self.replacing(entry, parent, name, "make the directory", || {
+                self.replacing(entry, parent, name, "create the directory", || {
                     mkdirat(parent, file_name, Mode::from_bits_truncate(0o700))
                 })?;
                 let directory = open_directory(parent, name).map_err(|errno| failure("open", &entry.path, errno))?;
                 if hides {
-                    set_opaque(&directory).map_err(|errno| failure("mark as opaque", &entry.path, errno))?;
+                    set_opaque(&directory).map_err(|errno| failure("set the opaque flag on", &entry.path, errno))?;
                 }
                 self.check_depth(&directory, &entry.path)?;
                 directory
@@ -435,21 +433,21 @@ impl Unpacker {
     }
 
     fn hard_link(&mut self, entry: &Entry, parent: &OwnedFd, name: &[u8]) -> Result<(), UnpackError> {
-        let target = place(&entry.link).map_err(|_| refused(&entry.path, "its target's name is not acceptable"))?;
+        let target = place(&entry.link).map_err(|_| refused(&entry.path, "its target has an invalid name"))?;
         if target.name.is_empty() {
-            return Err(refused(&entry.path, "a hard link cannot name the root"));
+            return Err(refused(&entry.path, "a hard link cannot point to the root"));
         }
         let target_parent = if target.parent.is_empty() {
             self.root.try_clone().map_err(|source| io_failure("open", &entry.path, source))?
         } else {
             self.open_in_root(&target.parent)
-                .map_err(|errno| failure("find the target's directory of the hard link", &entry.path, errno))?
+                .map_err(|errno| failure("find the target directory of the hard link", &entry.path, errno))?
         };
         let target_name = OsStr::from_bytes(target.name);
         let of_target = fstatat(&target_parent, target_name, AtFlags::AT_SYMLINK_NOFOLLOW)
             .map_err(|errno| failure("find the target of the hard link", &entry.path, errno))?;
         if SFlag::from_bits_truncate(of_target.st_mode) & SFlag::S_IFMT == SFlag::S_IFDIR {
-            return Err(refused(&entry.path, "a hard link cannot name a directory"));
+            return Err(refused(&entry.path, "a hard link cannot point to a directory"));
         }
         let link = || linkat(&target_parent, target_name, parent, OsStr::from_bytes(name), AtFlags::empty());
         match link() {
@@ -462,13 +460,13 @@ impl Unpacker {
                 }
                 remove(parent, name, &entry.path, 0)?;
                 self.forget_times(&entry.path);
-                link().map_err(|errno| failure("make the hard link", &entry.path, errno))
+                link().map_err(|errno| failure("create the hard link", &entry.path, errno))
             }
-            answer => answer.map_err(|errno| failure("make the hard link", &entry.path, errno)),
+            answer => answer.map_err(|errno| failure("create the hard link", &entry.path, errno)),
         }
     }
 
-    /// Makes something under a name; what is there already makes room, as a later entry of an archive wins.
+    /// Creates an entry, replacing any existing one, because later archive entries take precedence.
     fn replacing<T>(
         &mut self,
         entry: &Entry,
@@ -488,7 +486,8 @@ impl Unpacker {
         }
     }
 
-    /// Forgets the times of a directory that was replaced, and of those in it. A link in its place may lead to another one.
+    /// Drops the pending mtimes of a replaced directory and its children, because a symlink in its place could point
+    /// elsewhere.
     fn forget_times(&mut self, path: &[u8]) {
         let path = clean(path);
         let below = [path.as_slice(), b"/"].concat();
@@ -498,15 +497,15 @@ impl Unpacker {
         }
     }
 
-    /// Owner, mode and attributes of an open file or directory. The owner comes first: changing it clears set-uid and
-    /// capabilities.
+    /// Sets the owner, mode and xattrs of an open file or directory. The owner is set first, because chown clears
+    /// setuid bits and capabilities.
     fn describe(&mut self, entry: &Entry, file: &impl AsFd) -> Result<(), UnpackError> {
         fchown(file, Some(Uid::from_raw(entry.user)), Some(Gid::from_raw(entry.group)))
             .map_err(|errno| failure("set the owner of", &entry.path, errno))?;
         fchmod(file, Mode::from_bits_truncate(entry.mode))
             .map_err(|errno| failure("set the mode of", &entry.path, errno))?;
         self.attributes(entry, |name, value| {
-            // SAFETY: the descriptor is open, `name` ends with a zero byte, and `value` is as long as stated.
+            // SAFETY: the file descriptor is open, `name` is NUL-terminated, and the length matches `value`.
             let answer = unsafe {
                 libc::fsetxattr(file.as_fd().as_raw_fd(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0)
             };
@@ -514,7 +513,7 @@ impl Unpacker {
         })
     }
 
-    /// The same and the time, for what cannot be opened (links, devices, pipes).
+    /// Like `describe`, but also sets the mtime. For entries that cannot be opened (symlinks, devices, FIFOs).
     fn describe_name(&mut self, entry: &Entry, parent: &OwnedFd, name: &[u8]) -> Result<(), UnpackError> {
         let file_name = OsStr::from_bytes(name);
         let (user, group) = (Uid::from_raw(entry.user), Gid::from_raw(entry.group));
@@ -526,9 +525,10 @@ impl Unpacker {
         }
         let mut path = format!("/proc/self/fd/{}/", parent.as_raw_fd()).into_bytes();
         path.extend_from_slice(name);
-        let path = CString::new(path).map_err(|_| refused(&entry.path, "its name holds a zero byte"))?;
+        let path = CString::new(path).map_err(|_| refused(&entry.path, "its name contains a NUL byte"))?;
         self.attributes(entry, |name, value| {
-            // SAFETY: both texts end with a zero byte and `value` is as long as stated; the last component is not followed.
+            // SAFETY: both strings are NUL-terminated and the length matches `value`. The last component is not
+            // followed.
             let answer =
                 unsafe { libc::lsetxattr(path.as_ptr(), name.as_ptr(), value.as_ptr().cast(), value.len(), 0) };
             Errno::result(answer).map(drop)
@@ -546,7 +546,7 @@ impl Unpacker {
         if self.has_default_acl && entry.kind != Kind::Symlink {
             let inherited = [ACCESS_ACL].into_iter().chain((entry.kind == Kind::Directory).then_some(DEFAULT_ACL));
             for name in inherited {
-                // An empty ACL removes the present one.
+                // Setting an empty ACL removes the existing one.
                 match set(name, &[]) {
                     Ok(()) | Err(Errno::EOPNOTSUPP) => {}
                     Err(errno) => return Err(failure("remove the inherited ACL of", &entry.path, errno)),
@@ -556,12 +556,12 @@ impl Unpacker {
         self.has_default_acl |= entry.attributes.contains_key(DEFAULT_ACL.to_bytes());
         for (name, value) in entry.attributes.iter().filter(|(name, _)| is_set(name)) {
             let Ok(name) = CString::new(name.as_slice()) else {
-                return Err(refused(&entry.path, "an attribute's name holds a zero byte"));
+                return Err(refused(&entry.path, "an attribute name contains a NUL byte"));
             };
             match set(&name, value) {
                 Ok(()) => {}
-                // The file system has no such attributes, or not on such files. A lost capability breaks a program, so
-                // that one is an error; others are counted and told once.
+                // The file system does not support this xattr on this file. Losing a capability would break the
+                // program, so that is an error. Other losses are counted and logged once.
                 Err(Errno::EOPNOTSUPP | Errno::EPERM) if name.as_bytes() != b"security.capability" => {
                     self.lost_attributes += 1;
                 }
@@ -571,7 +571,7 @@ impl Unpacker {
         Ok(())
     }
 
-    /// The directory of an entry, made where the archive did not describe it.
+    /// Opens an entry's parent directory, creating it if the archive did not describe it.
     fn parent(&mut self, path: &[u8], entry: &[u8]) -> Result<OwnedFd, UnpackError> {
         match self.parent.take() {
             Some((cached, directory)) if cached == path => Ok(directory),
@@ -589,7 +589,7 @@ impl Unpacker {
             Err(errno) => return Err(failure("open the directory of", entry, errno)),
         }
         if links > LINK_LIMIT {
-            return Err(refused(entry, "too many symbolic links lead to it"));
+            return Err(refused(entry, "its path has too many levels of symbolic links"));
         }
         let split = path.iter().rposition(|&byte| byte == b'/');
         let (above, name) = split.map_or((&b""[..], path), |at| (&path[..at], &path[at + 1..]));
@@ -598,13 +598,13 @@ impl Unpacker {
             Ok(()) => {
                 let directory = open_directory(&above_directory, name)
                     .map_err(|errno| failure("open the directory of", entry, errno))?;
-                // Not subject to the mask that new files get.
+                // Set the mode explicitly to override the umask.
                 fchmod(&directory, Mode::from_bits_truncate(0o755))
                     .map_err(|errno| failure("set the mode of the directory of", entry, errno))?;
                 self.check_depth(&directory, entry)?;
                 Ok(directory)
             }
-            // A symbolic link to what this layer does not hold: make that, inside the root like everything.
+            // Dangling symlink in this layer: create its target, confined to the root.
             Err(Errno::EEXIST) => {
                 let target = readlinkat(&above_directory, OsStr::from_bytes(name))
                     .map_err(|errno| failure("follow the link to the directory of", entry, errno))?
@@ -621,11 +621,11 @@ impl Unpacker {
                 }
                 self.directory(&there, entry, links + 1)
             }
-            Err(errno) => Err(failure("make the directory of", entry, errno)),
+            Err(errno) => Err(failure("create the directory of", entry, errno)),
         }
     }
 
-    /// A directory by its path. In a layer, nothing can be mounted; a container has its volumes.
+    /// Opens a directory by path. Mount points may be crossed in a container, which has volumes, but not in a layer.
     fn open_in_root(&self, path: &[u8]) -> nix::Result<OwnedFd> {
         let mut resolve = ResolveFlag::RESOLVE_IN_ROOT | ResolveFlag::RESOLVE_NO_MAGICLINKS;
         if self.into.is_none() {
@@ -634,7 +634,7 @@ impl Unpacker {
         let how = OpenHow::new().flags(OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC).resolve(resolve);
         loop {
             match openat2(&self.root, path, how) {
-                // The kernel could not rule out that something was moved meanwhile (another process renames anything).
+                // Retry: a concurrent rename anywhere on the system makes the kernel return EAGAIN.
                 Err(Errno::EAGAIN | Errno::EINTR) => {}
                 answer => return answer,
             }
@@ -643,14 +643,14 @@ impl Unpacker {
 
     fn check_depth(&self, directory: &OwnedFd, entry: &[u8]) -> Result<(), UnpackError> {
         if self.into.is_some() {
-            // Whoever has the container can make what is as deep.
+            // No limit in a container, where the user can create such directories anyway.
             return Ok(());
         }
         let path = real_path(directory).map_err(|errno| failure("find", entry, errno))?;
         match path.strip_prefix(&self.root_path) {
             Ok(inside) if inside.components().count() <= DEPTH_LIMIT => Ok(()),
-            Ok(_) => Err(refused(entry, "its directory is too deep")),
-            Err(_) => Err(refused(entry, "its directory is outside of the layer")),
+            Ok(_) => Err(refused(entry, "its directory is nested too deeply")),
+            Err(_) => Err(refused(entry, "its directory is outside the layer")),
         }
     }
 
@@ -661,7 +661,7 @@ impl Unpacker {
             } else {
                 match self.open_in_root(path) {
                     Ok(directory) => directory,
-                    // A later entry took its place.
+                    // A later entry replaced the directory.
                     Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
                     Err(errno) => return Err(failure("open", path, errno)),
                 }
@@ -672,15 +672,15 @@ impl Unpacker {
         if self.lost_attributes > 0 {
             tracing::warn!(
                 count = self.lost_attributes,
-                "the file system cannot hold some extended attributes of a layer"
+                "the file system does not support some extended attributes of a layer"
             );
         }
         Ok(self.unpacked)
     }
 }
 
-/// Which attributes of a layer are kept: those that programs and file capabilities need, and none that would speak to
-/// overlayfs or to the host's security modules.
+/// Whether to keep an xattr in a layer. Application xattrs and file capabilities are kept; those that control overlayfs
+/// or the host's security modules are dropped.
 pub(super) fn is_kept(name: &[u8]) -> bool {
     if name.starts_with(b"trusted.overlay.") || name.starts_with(b"user.overlay.") {
         return false;
@@ -690,14 +690,14 @@ pub(super) fn is_kept(name: &[u8]) -> bool {
         || matches!(name, b"security.capability" | b"system.posix_acl_access" | b"system.posix_acl_default")
 }
 
-/// The same for volumes. They are no layers, so overlayfs may have attributes there, as under a container engine in a container. Labels
-/// of security modules belong to the host; `security.NTACL` has the permissions of Samba.
+/// Like `is_kept`, for volumes. A volume is not a layer, so overlayfs xattrs are allowed, for example from a nested
+/// container engine. Security module labels belong to the host, but `security.NTACL` holds Samba permissions.
 #[must_use]
 pub fn is_kept_in_volume(name: &[u8]) -> bool {
     is_kept(name) || name.starts_with(b"trusted.") || name.starts_with(b"user.") || name == b"security.NTACL"
 }
 
-/// Without slashes at either end and without empty components and `.`; `..` stays, the kernel resolves it.
+/// Strips leading and trailing slashes, empty components and `.`. Leaves `..` for the kernel to resolve.
 fn clean(path: &[u8]) -> Vec<u8> {
     let parts: Vec<_> = path.split(|&byte| byte == b'/').filter(|part| !matches!(*part, b"" | b".")).collect();
     parts.join(&b'/')
@@ -705,7 +705,7 @@ fn clean(path: &[u8]) -> Vec<u8> {
 
 pub(crate) fn place(path: &[u8]) -> Result<EntryName<'_>, UnpackError> {
     if path.contains(&0) {
-        return Err(refused(path, "its name holds a zero byte"));
+        return Err(refused(path, "its name contains a NUL byte"));
     }
     if path.len() > libc::PATH_MAX as usize {
         return Err(refused(path, "its name is too long"));
@@ -718,7 +718,7 @@ pub(crate) fn place(path: &[u8]) -> Result<EntryName<'_>, UnpackError> {
     Ok(EntryName { parent: parts.join(&b'/'), name })
 }
 
-/// A name without `.` and `..`, where it stays below the directory that it starts in.
+/// Resolves `.` and `..` lexically. `None` if the path escapes its starting directory.
 fn below(path: &[u8]) -> Option<Vec<u8>> {
     let mut parts: Vec<&[u8]> = Vec::new();
     for part in path.split(|&byte| byte == b'/') {
@@ -740,8 +740,8 @@ fn open_directory(parent: &OwnedFd, name: &[u8]) -> nix::Result<OwnedFd> {
     openat(parent, OsStr::from_bytes(name), flags, Mode::empty())
 }
 
-/// The mode of a node that must not be opened. In a container that runs it may have become a symbolic link by now, which is
-/// not followed.
+/// Sets the mode of a node that must not be opened. Does not follow symlinks, because a running container may have
+/// replaced the node with one.
 fn set_node_mode(parent: &OwnedFd, name: &OsStr, mode: u32) -> nix::Result<()> {
     let held = openat(parent, name, OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC, Mode::empty())?;
     let found = nix::sys::stat::fstat(&held)?;
@@ -763,7 +763,7 @@ fn is_whiteout(parent: &OwnedFd, name: &[u8]) -> bool {
 }
 
 fn set_opaque(directory: &OwnedFd) -> nix::Result<()> {
-    // SAFETY: the descriptor is open, the name ends with a zero byte, and the value is one byte long.
+    // SAFETY: the file descriptor is open, the name is NUL-terminated, and the value is one byte long.
     let answer = unsafe { libc::fsetxattr(directory.as_raw_fd(), opaque_xattr().as_ptr(), b"y".as_ptr().cast(), 1, 0) };
     Errno::result(answer).map(drop)
 }
@@ -772,11 +772,11 @@ fn real_path(directory: &OwnedFd) -> nix::Result<PathBuf> {
     nix::fcntl::readlink(format!("/proc/self/fd/{}", directory.as_raw_fd()).as_str()).map(PathBuf::from)
 }
 
-/// Removes whatever has this name, with everything in it.
+/// Removes an entry recursively.
 fn remove(parent: &OwnedFd, name: &[u8], entry: &[u8], depth: usize) -> Result<(), UnpackError> {
-    // In a layer making it was bounded; a container has what it has.
+    // A layer's depth was limited at creation, but a container's is not.
     if depth > 2 * DEPTH_LIMIT {
-        return Err(refused(entry, "the directory that it replaces is too deep"));
+        return Err(refused(entry, "the directory it replaces is nested too deeply"));
     }
     match unlinkat(parent, OsStr::from_bytes(name), UnlinkatFlags::NoRemoveDir) {
         Err(Errno::EISDIR) => {}
@@ -834,7 +834,7 @@ pub(crate) fn io_failure(action: &'static str, path: &[u8], source: io::Error) -
     UnpackError::Io { action, path: shown(path), source }
 }
 
-/// A name of an archive, cut to what a person can read.
+/// Truncates an archive path for display.
 fn shown(path: &[u8]) -> PathBuf {
     PathBuf::from(OsStr::from_bytes(&path[..path.len().min(512)]))
 }

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// An archive under construction, with full control of names.
+/// A tar builder that allows arbitrary names.
 #[derive(Default)]
 pub(crate) struct Archive(pub Vec<u8>);
 
@@ -73,7 +73,7 @@ impl Archive {
         self.0.resize(self.0.len().next_multiple_of(512), 0);
     }
 
-    /// Unpacks into `layer` of a fresh directory, beside which `outside` lies.
+    /// Unpacks into `layer` in a new temporary directory, next to `outside`.
     pub fn unpack(&self) -> (tempfile::TempDir, PathBuf, Result<Unpacked, UnpackError>) {
         let temporary = tempfile::tempdir().unwrap();
         let root = temporary.path().join("layer");
@@ -94,12 +94,12 @@ impl Archive {
 fn attribute(path: &Path, name: &CStr) -> Option<Vec<u8>> {
     let path = CString::new(path.as_os_str().as_bytes()).unwrap();
     let mut value = [0u8; 256];
-    // SAFETY: both texts end with a zero byte and `value` is as long as stated.
+    // SAFETY: both strings are NUL-terminated and the length matches `value`.
     let length = unsafe { libc::lgetxattr(path.as_ptr(), name.as_ptr(), value.as_mut_ptr().cast(), value.len()) };
     usize::try_from(length).ok().map(|length| value[..length].to_vec())
 }
 
-/// Everything under a directory: what it is and what it holds, without following links.
+/// Describes the type and content of everything under a directory, without following symlinks.
 fn tree(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut left = vec![root.to_owned()];
@@ -160,7 +160,7 @@ fn ownership_modes_times_and_attributes_are_kept() {
 }
 
 #[test]
-fn whiteouts_become_overlayfs_ones_and_spare_their_own_layer() {
+fn whiteouts_are_converted_and_do_not_affect_their_own_layer() {
     let archive = Archive::default()
         .file("a/.wh.gone", b"")
         .file("opaque/.wh..wh..opq", b"")
@@ -188,7 +188,7 @@ fn whiteouts_become_overlayfs_ones_and_spare_their_own_layer() {
 }
 
 #[test]
-fn a_later_entry_takes_the_place_of_an_earlier_one() {
+fn later_entry_replaces_an_earlier_one() {
     let archive = Archive::default()
         .directory("x")
         .file("x/deep/file", b"1")
@@ -210,7 +210,7 @@ fn a_later_entry_takes_the_place_of_an_earlier_one() {
 }
 
 #[test]
-fn links_lead_to_the_layers_own_root_and_missing_directories_are_made_there() {
+fn symlinks_resolve_within_the_layer_and_missing_directories_are_created() {
     let archive = Archive::default()
         .symlink("run", "/var/run")
         .file("run/a", b"1")
@@ -228,7 +228,7 @@ fn links_lead_to_the_layers_own_root_and_missing_directories_are_made_there() {
 }
 
 #[test]
-fn a_file_has_its_holes() {
+fn sparse_file_keeps_its_holes() {
     let mut archive = Archive::default();
     let pax: [(&str, &[u8]); 2] = [("GNU.sparse.size", b"10000000"), ("GNU.sparse.map", b"5000000,3")];
     archive.push(tar::EntryType::Regular, "sparse", "", 0o644, b"abc", &pax);
@@ -239,7 +239,7 @@ fn a_file_has_its_holes() {
     assert_eq!(&std::fs::read(root.join("sparse")).unwrap()[5_000_000..5_000_004], b"abc\0");
 }
 
-/// Archives that no layer can be, with a part of the reason.
+/// Invalid layer archives, each with part of the expected error.
 pub(crate) fn refused_archives() -> Vec<(Archive, &'static str)> {
     let many = "d/".repeat(300) + "f";
     vec![
@@ -249,9 +249,9 @@ pub(crate) fn refused_archives() -> Vec<(Archive, &'static str)> {
         (Archive::default().symlink("a", "b").symlink("b", "a").file("a/f", b""), "directory of"),
         (Archive::default().file("f", b"").file("f/below", b""), "directory of"),
         (Archive::default().hard_link("a", "missing"), "target of the hard link"),
-        (Archive::default().directory("d").hard_link("a", "d"), "cannot name a directory"),
-        (Archive::default().hard_link("a", "/"), "cannot name the root"),
-        (Archive::default().file(".", b"x"), "root can only be a directory"),
+        (Archive::default().directory("d").hard_link("a", "d"), "cannot point to a directory"),
+        (Archive::default().hard_link("a", "/"), "cannot point to the root"),
+        (Archive::default().file(".", b"x"), "root must be a directory"),
         (Archive::default().file(&many, b""), "too deep"),
         (Archive::default().file(&"x".repeat(5000), b""), "too long"),
         (Archive::default().add(tar::EntryType::new(b'Z'), "f", "", b""), "type is unknown"),
@@ -260,7 +260,7 @@ pub(crate) fn refused_archives() -> Vec<(Archive, &'static str)> {
 }
 
 #[test]
-fn what_cannot_be_right_is_refused() {
+fn invalid_archives_are_rejected() {
     for (archive, told) in refused_archives() {
         let (_temporary, _root, answer) = archive.unpack();
         let text = match answer {
@@ -272,7 +272,7 @@ fn what_cannot_be_right_is_refused() {
 }
 
 #[test]
-fn limits_hold() {
+fn limits_are_enforced() {
     let archive = Archive::default().file("a", b"12345").file("b", b"12345");
     let unpack_within = |limits| {
         let root = tempfile::tempdir().unwrap();
@@ -289,7 +289,7 @@ fn limits_hold() {
     );
 }
 
-/// Names and link targets that try to get out, in any combination.
+/// Arbitrary combinations of names and link targets that try to escape the root.
 pub(crate) fn hostile_path() -> impl Strategy<Value = String> {
     let part = prop_oneof![
         Just("a"),
@@ -325,7 +325,7 @@ proptest! {
                 _ => archive.add(tar::EntryType::Fifo, path, "", b""),
             };
         }
-        // Whatever becomes of the layer, an error included.
+        // The result does not matter here, and may be an error.
         let (temporary, root, _) = archive.unpack();
         let mut around = tree(temporary.path());
         around.retain(|path, _| !path.starts_with("layer"));
@@ -336,7 +336,7 @@ proptest! {
         prop_assert_eq!(around, expected);
         let secret = temporary.path().join("outside/secret").metadata().unwrap();
         prop_assert_eq!((secret.nlink(), secret.uid()), (1, nix::unistd::getuid().as_raw()));
-        // What is left can be removed, however strange it is.
+        // Any leftovers must be removable.
         crate::snapshot::removal::remove_tree(&root).unwrap();
         prop_assert!(!root.exists());
     }

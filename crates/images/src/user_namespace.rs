@@ -1,5 +1,5 @@
-//! Layers on a host that is itself in a user namespace. The shim, which shares no crate with this one, has the same
-//! check, and mounts overlays with `userxattr` there.
+//! Layer support for a host that itself runs in a user namespace. The shim, which shares no crate with this one,
+//! duplicates this check and mounts overlays with `userxattr` in that case.
 
 use std::ffi::CStr;
 use std::os::unix::fs::MetadataExt as _;
@@ -13,7 +13,7 @@ pub(crate) fn in_user_namespace() -> bool {
     *ANSWER.get_or_init(|| std::fs::metadata("/proc/self/ns/user").is_ok_and(|found| found.ino() != INITIAL_INODE))
 }
 
-/// The extended attribute by which overlayfs marks an opaque directory on this host.
+/// The xattr that overlayfs uses to mark an opaque directory on this host.
 #[must_use]
 pub fn opaque_xattr() -> &'static CStr {
     if in_user_namespace() { c"user.overlay.opaque" } else { c"trusted.overlay.opaque" }

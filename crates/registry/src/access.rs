@@ -1,4 +1,4 @@
-//! Who may do what: logins, with a short memory, and pauses against guessing.
+//! Access control: logins, a short-lived login cache, and throttling against brute force.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -19,18 +19,18 @@ use crate::login::{Claimed, NOBODY, claimed, pause, token};
 use crate::refusal::Refusal;
 use crate::registry::{Inner, Parameters, lock};
 
-/// An answer of the cluster about a login counts for so long.
+/// How long the cluster's verdict on a login is cached.
 const MEMORY: Duration = Duration::from_secs(5);
-/// The most remembered answers, and the most remembered addresses.
+/// Maximum number of cached logins, and of tracked addresses.
 const MOST: usize = 1024;
-/// Wrong logins of an address are forgotten after this time without another one.
+/// An address's failed logins are forgotten after this long without another failure.
 const FORGIVEN: Duration = Duration::from_secs(60);
-/// The most logins of one address that wait.
+/// Maximum number of queued logins per address.
 const QUEUE: usize = 32;
 
-/// What is known about logins.
+/// Login cache and throttling state.
 pub(crate) struct Logins {
-    /// Makes hashes of credentials worthless outside of this process.
+    /// Makes credential hashes useless outside this process.
     salt: [u8; 32],
     answers: Mutex<HashMap<Digest, (Instant, Option<Access>)>>,
     sources: Mutex<HashMap<IpAddr, Source>>,
@@ -39,11 +39,11 @@ pub(crate) struct Logins {
 struct Source {
     failures: u32,
     last: Instant,
-    /// One login of an address is checked at a time.
+    /// Serializes login checks for an address.
     turn: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Whoever has an IPv6 address usually has the whole /64.
+/// Groups IPv6 addresses by /64, since a client usually controls the whole prefix.
 fn source_of(address: Option<&PeerAddress>) -> IpAddr {
     match address.map(|address| address.0.ip().to_canonical()) {
         Some(IpAddr::V6(address)) => Ipv6Addr::from(u128::from(address) >> 64 << 64).into(),
@@ -52,7 +52,7 @@ fn source_of(address: Option<&PeerAddress>) -> IpAddr {
     }
 }
 
-/// Whether a client shows neither a login nor a token nor a certificate. `/v2/` tells it where to get a token.
+/// Whether a client presents no login, token or certificate. `/v2/` tells such a client where to get a token.
 pub(crate) fn is_stranger(parts: &Parts) -> bool {
     parts.extensions.get::<Access>().is_none() && !parts.headers.contains_key(AUTHORIZATION)
 }
@@ -65,7 +65,7 @@ impl Logins {
     fn key(&self, login: &Login) -> Digest {
         let mut hasher = Hasher::new();
         hasher.update(&self.salt);
-        // The length separates the two texts.
+        // The length prefix keeps the username and password unambiguous.
         hasher.update(&login.username.len().to_le_bytes());
         hasher.update(login.username.as_bytes());
         hasher.update(login.password.as_bytes());
@@ -86,13 +86,13 @@ impl Logins {
         }
     }
 
-    /// The wrong logins of an address, changed by `change`, and its turn.
+    /// Updates an address's failure count with `change`. Returns the count and the address's lock.
     fn source(&self, mut address: IpAddr, change: impl FnOnce(u32) -> u32) -> (u32, Arc<tokio::sync::Mutex<()>>) {
         let mut sources = lock(&self.sources);
         if sources.len() >= MOST && !sources.contains_key(&address) {
             sources.retain(|_, source| source.last.elapsed() < FORGIVEN || Arc::strong_count(&source.turn) > 1);
             if sources.len() >= MOST {
-                // All others share one.
+                // Once the table is full, all new addresses share one entry.
                 address = Ipv4Addr::UNSPECIFIED.into();
             }
         }
@@ -112,14 +112,14 @@ impl Logins {
 }
 
 impl Inner {
-    /// The access of a request, which must be at least `needed`.
+    /// Authorizes a request and returns its access level, which must be at least `needed`.
     pub(crate) async fn access(&self, parts: &Parts, needed: Access) -> Result<Access, Refusal> {
         let access = match parts.extensions.get::<Access>() {
             Some(access) => *access,
             None => {
                 let header = parts.headers.get(AUTHORIZATION).map(|value| value.to_str().unwrap_or("-"));
                 match claimed(header) {
-                    // Whoever wants to write may have a login.
+                    // For writes, send a challenge, because the client may have credentials.
                     Claimed::Nobody | Claimed::Nothing if self.settings.anonymous_pull && needed == Access::Read => {
                         Access::Read
                     }
@@ -132,12 +132,12 @@ impl Inner {
             }
         };
         if access < needed {
-            return Err(Refusal::Denied("this login may only pull; use one that may push".to_owned()));
+            return Err(Refusal::Denied("this login has pull access only; use one with push access".to_owned()));
         }
         Ok(access)
     }
 
-    /// The challenge to clients without a login, for a path behind `/v2/`.
+    /// The challenge for unauthenticated clients, for a path under `/v2/`.
     pub(crate) fn challenge(&self, parts: &Parts, path: &str) -> HeaderValue {
         let host = parts.uri.authority().map(|authority| authority.as_str());
         let host = host.or_else(|| text(&parts.headers, HOST)).filter(|_| self.settings.anonymous_pull);
@@ -146,7 +146,7 @@ impl Inner {
             return HeaderValue::from_static(r#"Basic realm="stack registry", charset="UTF-8""#);
         };
         let repository = ["/blobs/", "/manifests/"].iter().find_map(|part| Some(path.rsplit_once(part)?.0));
-        // Whoever may pull needs no token for that.
+        // Anonymous pulls need no token, so the scope includes push.
         let scope = match repository.filter(|repository| is_repository(repository)) {
             Some(repository) => format!(r#",scope="repository:{repository}:pull,push""#),
             None => String::new(),
@@ -154,7 +154,7 @@ impl Inner {
         value(&format!(r#"Bearer realm="https://{host}/v2/_token",service="stack registry"{scope}"#))
     }
 
-    /// Gives a token to whoever may have one.
+    /// Issues a token to an authorized client.
     pub(crate) async fn token(&self, parts: &Parts, query: &Parameters) -> Result<Response, Refusal> {
         if !self.settings.anonymous_pull {
             return Err(Refusal::NoRoute);
@@ -164,7 +164,7 @@ impl Inner {
         let token = match claimed(header) {
             Claimed::Nothing | Claimed::Nobody => NOBODY.to_owned(),
             Claimed::Unclear => return Err(Refusal::Unauthorized),
-            // Docker sends the login of Docker Hub to mirrors.
+            // Docker sends its Docker Hub credentials to mirrors.
             Claimed::Login(_) if pulls => NOBODY.to_owned(),
             Claimed::Login(login) => {
                 self.logged_in(&login, source_of(parts.extensions.get())).await?.ok_or(Refusal::Unauthorized)?;
@@ -185,7 +185,7 @@ impl Inner {
             return Err(Refusal::TooManyLogins);
         }
         let _turn = turn.lock().await;
-        // The same login may have been checked meanwhile.
+        // Another request may have checked the same login while this one waited.
         if let Some(access) = self.logins.remembered(&key) {
             return Ok(access);
         }
@@ -195,7 +195,7 @@ impl Inner {
         self.logins.remember(key, access);
         if access.is_none() {
             let (failures, _) = self.logins.source(address, |failures| failures.saturating_add(1));
-            tracing::warn!(%address, username = login.username, failures, "refused: a wrong login to the registry");
+            tracing::warn!(%address, username = login.username, failures, "refused: invalid registry credentials");
         }
         Ok(access)
     }
@@ -206,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_of_one_network_are_one_source() {
+    fn addresses_in_one_prefix_are_throttled_together() {
         let source = |text: &str| source_of(Some(&PeerAddress(text.parse().unwrap())));
         assert_eq!(source("[2001:db8::1]:5"), source("[2001:db8::ffff:1]:6"));
         assert_ne!(source("[2001:db8::1]:5"), source("[2001:db8:0:1::1]:5"));
@@ -214,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_limited() {
+    fn table_size_is_bounded() {
         let logins = Logins::new();
         for number in 0..2 * u32::try_from(MOST).unwrap() {
             logins.source(Ipv4Addr::from(number + 1).into(), |failures| failures + 1);
@@ -222,7 +222,7 @@ mod tests {
         }
         assert!(lock(&logins.sources).len() <= MOST + 1);
         assert_eq!(lock(&logins.answers).len(), MOST);
-        // Those that do not fit wait together.
+        // Addresses that do not fit are throttled together.
         assert!(logins.source(Ipv4Addr::new(192, 0, 2, 1).into(), |failures| failures).0 > 1000);
     }
 }

@@ -1,4 +1,4 @@
-//! Blobs: from the disk of this host, or through it from another host.
+//! Serves blobs from local disk, or proxies them from another host.
 
 use std::io::{Seek as _, SeekFrom};
 use std::ops::Range;
@@ -21,30 +21,30 @@ use crate::refusal::Refusal;
 use crate::registry::Inner;
 use crate::upstream::{Places, Source, places};
 
-/// How much of a file is read at once, in bytes.
+/// Read chunk size in bytes.
 const PIECE: usize = 256 << 10;
 
-/// Where a blob is.
+/// The location of a blob.
 pub(crate) enum Place {
     Here,
     /// On another host of the cluster.
     Elsewhere,
-    /// In another registry.
+    /// In an upstream registry.
     Upstream(Source),
 }
 
-/// A header of a request as text.
+/// A request header as a string.
 pub(crate) fn text(headers: &HeaderMap, name: HeaderName) -> Option<&str> {
     headers.get(name).and_then(|value| value.to_str().ok())
 }
 
-/// A digest as a header.
+/// Converts a string to a header value.
 pub(crate) fn value(text: &str) -> HeaderValue {
-    // Digests and media types of manifests are always valid.
+    // Digests and manifest media types are always valid header values.
     HeaderValue::from_str(text).unwrap_or_else(|_| HeaderValue::from_static(""))
 }
 
-/// The headers of content that has a digest.
+/// The response headers that identify content by digest.
 pub(crate) fn described(digest: &Digest) -> [(HeaderName, HeaderValue); 2] {
     [
         (HeaderName::from_static("docker-content-digest"), value(digest.as_str())),
@@ -52,19 +52,19 @@ pub(crate) fn described(digest: &Digest) -> [(HeaderName, HeaderValue); 2] {
     ]
 }
 
-/// Whether a list of entity tags has this one.
+/// Whether a list of ETags contains this digest.
 fn has(tags: Option<&str>, digest: &Digest) -> bool {
     let mut tags = tags.into_iter().flat_map(|tags| tags.split(',')).map(str::trim);
     tags.any(|tag| tag == "*" || tag.trim_start_matches("W/").trim_matches('"') == digest.as_str())
 }
 
-/// The answer to a client that has the content already.
+/// A 304 response if the client already has the content.
 pub(crate) fn unchanged(headers: &HeaderMap, digest: &Digest) -> Option<Response> {
     has(text(headers, IF_NONE_MATCH), digest).then(|| (StatusCode::NOT_MODIFIED, described(digest)).into_response())
 }
 
 impl Inner {
-    /// Where a blob of this registry is, and its length. Images of this host are no part of the registry.
+    /// The location and size of a blob in this registry. The host's own images are not part of the registry.
     pub(crate) async fn find_blob(&self, digest: &Digest) -> Result<Option<(Place, u64)>, Refusal> {
         let here = self.store.blob_bytes(digest).map(|bytes| (Place::Here, bytes));
         let source = self.mirror.blob(digest);
@@ -88,7 +88,8 @@ impl Inner {
     ) -> Result<Response, Refusal> {
         let mut found = self.find_blob(digest).await?;
         let Places { own, source } = places(repository, namespace, &self.settings.upstreams);
-        // Behind a load balancer another host has fetched the manifest. A push asks with HEAD, and must still upload the blob.
+        // Behind a load balancer, a different host may have fetched the manifest. A push probes with HEAD and must
+        // still upload the blob.
         if let Some(source) = source.filter(|_| found.is_none() && (own.is_none() || parts.method == Method::GET)) {
             found = self.mirrored_blob_bytes(&source, digest).await?.map(|bytes| (Place::Upstream(source), bytes));
         }
@@ -128,7 +129,7 @@ impl Inner {
         headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
         headers.insert(CONTENT_LENGTH, count.into());
         headers.insert(ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-        // Content of a digest never changes.
+        // Content addressed by digest is immutable.
         headers.insert(CACHE_CONTROL, HeaderValue::from_static("private, max-age=31536000, immutable"));
         headers.extend(note.map(|note| (CONTENT_RANGE, value(&note))));
         Ok(response)
@@ -145,7 +146,7 @@ impl Inner {
         Ok(Body::from_stream(ReaderStream::with_capacity(file.take(range.end - range.start), PIECE)))
     }
 
-    /// Reads a blob while it comes from another registry.
+    /// Streams a blob while it downloads from an upstream registry.
     async fn read_upstream(
         self: &Arc<Self>,
         source: &Source,
@@ -159,7 +160,7 @@ impl Inner {
         }
     }
 
-    /// Fetches a blob from another registry. `None`: it is here meanwhile.
+    /// Downloads a blob from an upstream registry. `None` if it has been stored in the meantime.
     pub(crate) fn download(
         self: &Arc<Self>,
         source: &Source,
@@ -174,7 +175,7 @@ impl Inner {
 
     pub(crate) async fn delete_blob(self: &Arc<Self>, digest: &Digest) -> Result<Response, Refusal> {
         if self.catalogue.blob_bytes(digest).await?.is_some() {
-            let reason = "manifests refer to this blob; delete them, and it goes with the last one";
+            let reason = "this blob is referenced by manifests; it is removed when the last of them is deleted";
             return Err(Refusal::Unsupported(reason.to_owned()));
         }
         match self.give_up(digest).await? {

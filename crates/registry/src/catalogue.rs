@@ -10,7 +10,6 @@ use stack_oci::{Digest, ManifestSummary};
 /// A tag or a digest.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Target {
-    /// A tag.
     Tag(String),
     /// The digest of a manifest.
     Digest(Digest),
@@ -19,18 +18,17 @@ pub enum Target {
 /// What a client may do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Access {
-    /// Pull, and list.
+    /// Pull and list.
     Read,
     /// Also push and delete.
     Write,
 }
 
-/// A name and a token, as `docker login` sends them.
+/// A username and token, as sent by `docker login`.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Login {
-    /// The name.
     pub username: String,
-    /// The token. Not printed by `Debug`.
+    /// The token. Redacted in `Debug` output.
     pub password: String,
 }
 
@@ -40,70 +38,68 @@ impl std::fmt::Debug for Login {
     }
 }
 
-/// A part of a sorted list.
+/// A page of a sorted list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Page {
-    /// Entries after this one.
+    /// Return only entries after this one.
     pub after: Option<String>,
-    /// The most entries.
+    /// Maximum number of entries.
     pub most: usize,
 }
 
-/// A manifest of the catalogue.
+/// A manifest in the catalogue.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Found {
-    /// Its digest.
     pub digest: Digest,
-    /// The rest.
     pub summary: ManifestSummary,
 }
 
-/// Why the cluster gives no answer.
+/// Why a request to the cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CatalogueError {
-    /// It refuses, with the reason for people.
+    /// The cluster rejected the request, with a user-facing reason.
     #[error("{0}")]
     Refused(String),
-    /// No controller answers, or no host has the content now. Trying again may help.
+    /// No controller responded, or no host currently has the content. A retry may succeed.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// The cluster, for its registry. Repositories have the names of the request path: `app`, `team/app`.
+/// The registry's interface to the cluster. Repositories are named as in the request path: `app`, `team/app`.
 pub trait Catalogue: Send + Sync + 'static {
-    /// The access of a login; `None` if the name or token is wrong.
+    /// The access level of a login. `None` if the username or token is wrong.
     fn authorize<'a>(&'a self, login: &'a Login) -> BoxFuture<'a, Result<Option<Access>, CatalogueError>>;
 
-    /// Names of repositories, in order.
+    /// Repository names, sorted.
     fn repositories<'a>(&'a self, page: &'a Page) -> BoxFuture<'a, Result<Vec<String>, CatalogueError>>;
 
-    /// Tags of a repository, in order; `None` if there is no such repository.
+    /// The tags of a repository, sorted. `None` if there is no such repository.
     fn tags<'a>(
         &'a self,
         repository: &'a str,
         page: &'a Page,
     ) -> BoxFuture<'a, Result<Option<Vec<String>>, CatalogueError>>;
 
-    /// A manifest of a repository.
+    /// Looks up a manifest in a repository.
     fn find<'a>(
         &'a self,
         repository: &'a str,
         target: &'a Target,
     ) -> BoxFuture<'a, Result<Option<Found>, CatalogueError>>;
 
-    /// The manifests of a repository that name `subject` as theirs.
+    /// The manifests in a repository whose subject is `subject`.
     fn referrers<'a>(
         &'a self,
         repository: &'a str,
         subject: &'a Digest,
     ) -> BoxFuture<'a, Result<Vec<Found>, CatalogueError>>;
 
-    /// The length of a blob that a manifest of any repository refers to, wherever it is stored.
+    /// The size of a blob referenced by a manifest in any repository, regardless of which host stores it.
     fn blob_bytes<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, Result<Option<u64>, CatalogueError>>;
 
-    /// Adds a manifest to a repository, and gives it a tag. `mirrored`: it is of another registry, whose name begins that of the
-    /// repository. All its content is on this host or known to the catalogue. Returns
-    /// when the cluster has enough copies, or after a limited time.
+    /// Adds a manifest to a repository and tags it. `mirrored` means that it comes from an upstream registry, whose
+    /// name prefixes the repository name. All its content must be on this host or known to the catalogue. Returns once
+    /// the cluster has enough replicas, or after a timeout.
     fn put<'a>(
         &'a self,
         repository: &'a str,
@@ -112,10 +108,10 @@ pub trait Catalogue: Send + Sync + 'static {
         mirrored: bool,
     ) -> BoxFuture<'a, Result<(), CatalogueError>>;
 
-    /// Removes a tag, or a manifest with all its tags in this repository. False if there is none.
+    /// Removes a tag, or a manifest with all its tags in this repository. Returns false if it does not exist.
     fn remove<'a>(&'a self, repository: &'a str, target: &'a Target) -> BoxFuture<'a, Result<bool, CatalogueError>>;
 
-    /// Reads a blob or manifest that this host does not have from another host. `range` is within its length.
+    /// Reads a blob or manifest from another host. `range` must lie within its size.
     fn read<'a>(
         &'a self,
         digest: &'a Digest,

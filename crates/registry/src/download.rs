@@ -1,4 +1,5 @@
-//! Blobs from other registries. They are stored while clients read them. Each comes once, however many clients ask.
+//! Downloads from upstream registries. Clients can read a blob while it is being stored, and concurrent requests share
+//! one download.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -18,23 +19,23 @@ use tokio::sync::{Semaphore, watch};
 use crate::refusal::Refusal;
 use crate::registry::lock;
 
-/// The most downloads at a time. Others wait.
+/// Maximum number of concurrent downloads. Further ones are queued.
 const AT_ONCE: usize = 16;
-/// How much is read at once, in bytes.
+/// Read chunk size in bytes.
 const PIECE: usize = 256 << 10;
 
-/// How far a download is.
+/// The progress of a download.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
-    /// So many bytes can be read.
+    /// This many bytes are readable.
     Coming(u64),
-    /// All is here and verified.
+    /// Complete and verified.
     Done,
-    /// It failed, with the reason for people.
+    /// Failed, with a user-facing reason.
     Failed(String),
 }
 
-/// A blob that comes.
+/// A download in progress.
 #[derive(Clone)]
 pub(crate) struct Download {
     file: Arc<File>,
@@ -55,7 +56,8 @@ impl Default for Downloads {
 }
 
 impl Downloads {
-    /// Joins the download of a blob, or starts it. `None`: it is here meanwhile. `done` runs after it is stored.
+    /// Joins or starts the download of a blob. `None` if it has been stored in the meantime. `done` runs after the blob
+    /// is stored.
     pub(crate) fn get<D: Future<Output = ()> + Send + 'static>(
         self: &Arc<Self>,
         store: &ImageStore,
@@ -91,15 +93,15 @@ impl Downloads {
             let stored = stored.await.map_err(io::Error::other).flatten();
             let end = match (sent, stored) {
                 (_, Ok(())) => State::Done,
-                // Whoever receives nothing more ends the transfer.
+                // A failed receiver interrupts the transfer, so report its error.
                 (Ok(()) | Err(PullError::Interrupted), Err(error)) => State::Failed(full_text(&error)),
                 (Err(error), _) => State::Failed(full_text(&error)),
             };
             if let State::Failed(reason) = &end {
-                tracing::warn!(%reference, %digest, reason, "a blob of another registry did not come");
+                tracing::warn!(%reference, %digest, reason, "could not download a blob from an upstream registry");
             }
             let is_done = end == State::Done;
-            // Clients that come now find the blob, or try again.
+            // New clients either find the stored blob or start another download.
             lock(&downloads.present).remove(&digest);
             sender.send_replace(end);
             if is_done {
@@ -110,8 +112,8 @@ impl Downloads {
     }
 }
 
-/// Writes what comes, and tells how far it is. The last byte can be read only when all is verified, so that no client takes wrong
-/// content for complete.
+/// Writes incoming data and publishes progress. The last byte becomes readable only after verification, so a client
+/// never receives a complete corrupt blob.
 fn copy(
     mut source: ChannelReader,
     writer: &mut impl io::Write,
@@ -131,16 +133,16 @@ fn copy(
 }
 
 impl Download {
-    /// Waits until the blob is here.
+    /// Waits until the blob is stored.
     pub(crate) async fn wait(mut self) -> Result<(), Refusal> {
         match self.state.wait_for(|state| !matches!(state, State::Coming(_))).await.as_deref() {
             Ok(State::Failed(reason)) => Err(Refusal::Unavailable(reason.clone())),
             Ok(_) => Ok(()),
-            Err(_) => Err(Refusal::Unavailable("the registry ends".to_owned())),
+            Err(_) => Err(Refusal::Unavailable("the registry is shutting down".to_owned())),
         }
     }
 
-    /// Waits for the first bytes, and answers the stream of a part.
+    /// Waits for the first bytes and returns a stream of the range.
     pub(crate) async fn read(mut self, range: Range<u64>) -> Result<BoxStream<'static, io::Result<Bytes>>, Refusal> {
         let first = self.state.wait_for(|state| *state != State::Coming(0)).await.map(|state| state.clone());
         if let Ok(State::Failed(reason)) = first {
@@ -156,7 +158,7 @@ impl Download {
                 .wait_for(|state| !matches!(state, State::Coming(bytes) if *bytes <= range.start))
                 .await
             {
-                Err(_) => return failed("the registry ends".to_owned()),
+                Err(_) => return failed("the registry is shutting down".to_owned()),
                 Ok(state) => match &*state {
                     State::Coming(bytes) => *bytes,
                     State::Done => download.size,

@@ -1,27 +1,27 @@
-//! Pure. When blobs that were pushed lose the pin of this host.
+//! Pure. Decides when this host unpins pushed blobs.
 
-/// A pin stays at least this long, in seconds: the cluster makes its copies in this time.
+/// Minimum pin age in seconds, which gives the cluster time to replicate the blob.
 const COPYING: u64 = 60 * 60;
-/// A blob without a manifest stays this long, in seconds.
+/// How long a blob without a manifest is kept, in seconds.
 const WAITING: u64 = 24 * 60 * 60;
 
-/// What the cluster knows about a blob.
+/// Whether the cluster references a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Known {
     /// A manifest refers to it.
     Yes,
-    /// No manifest does.
+    /// No manifest refers to it.
     No,
-    /// The cluster does not answer.
+    /// The cluster did not respond.
     Unclear,
 }
 
-/// Whether a pin is old enough to ask the cluster about it.
+/// Whether a pin is old enough to check with the cluster.
 pub(crate) fn is_due(age: u64) -> bool {
     age >= COPYING
 }
 
-/// Whether a pin of this age, in seconds, is released.
+/// Whether to release a pin of this age, in seconds.
 pub(crate) fn is_over(age: u64, known: Known) -> bool {
     match known {
         Known::Yes => is_due(age),
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pin_ends_when_the_cluster_has_the_blob_or_after_a_day() {
+    fn pin_expires_when_the_cluster_has_the_blob_or_after_a_day() {
         assert!(!is_over(60, Known::Yes));
         assert!(is_over(COPYING, Known::Yes));
         assert!(!is_over(COPYING, Known::No));

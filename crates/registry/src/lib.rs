@@ -1,9 +1,9 @@
-//! The OCI distribution API 1.1 (`/v2/`) of a host. Blobs are in the image store of the host, names and tags in the cluster's
-//! state, behind the trait [`Catalogue`].
+//! A host's OCI distribution API 1.1 (`/v2/`). Blobs live in the host's image store. Names and tags live in the cluster
+//! state, behind the [`Catalogue`] trait.
 //!
-//! `route`, `ranges`, `login`, `upstream` and `expiry` are pure. `registry` has the settings and the router, `access` the logins,
-//! `listener` the connections. `manifests`, `blobs`, `uploads` and `lists` answer requests. `mirror` and `download` bring images of
-//! other registries.
+//! `route`, `ranges`, `login`, `upstream` and `expiry` are pure. `registry` has the settings and the router, `access`
+//! handles logins, and `listener` handles connections. `manifests`, `blobs`, `uploads` and `lists` serve requests.
+//! `mirror` and `download` fetch images from upstream registries.
 
 mod access;
 mod blobs;

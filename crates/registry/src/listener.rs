@@ -26,41 +26,41 @@ use tokio_util::task::TaskTracker;
 
 use crate::catalogue::Access;
 
-/// A client that does not complete the TLS handshake in this time is let go.
+/// TLS handshake timeout.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// The most connections in the TLS handshake. More are closed at once.
+/// Maximum number of concurrent TLS handshakes. Further connections are closed immediately.
 const HANDSHAKES: usize = 256;
-/// The most connections. More are closed at once.
+/// Maximum number of connections. Further ones are closed immediately.
 const CONNECTIONS: usize = 1024;
-/// A client has this long for the header of a request.
+/// Timeout for reading the request headers.
 const HEADER: Duration = Duration::from_secs(30);
-/// A connection on which nothing moves for so long takes no more requests.
+/// A connection that is idle for this long accepts no more requests.
 const IDLE: Duration = Duration::from_secs(5 * 60);
-/// After so long it ends, whatever it does: the disk and the cluster have answered by then.
+/// A connection that is idle for this long is closed even with requests in flight. Disk and cluster operations finish
+/// well before then.
 const STUCK: Duration = Duration::from_secs(30 * 60);
-/// Connections have this long to finish what they are doing when the listener ends.
+/// Grace period for open connections at shutdown.
 const FAREWELL: Duration = Duration::from_secs(10);
-/// The flow-control window of a stream and of a connection of HTTP/2, in bytes. Clients without a login can fill it, too.
+/// HTTP/2 flow-control windows per stream and per connection, in bytes. Unauthenticated clients can fill them too.
 const WINDOWS: (u32, u32) = (512 << 10, 1 << 20);
 
-/// The address of a client, among the extensions of its requests.
+/// The client's address, stored as a request extension.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerAddress(pub SocketAddr);
 
-/// Decides about a client by its certificates, the own one first.
+/// Authorizes a client by its certificate chain, leaf first.
 pub type CertificateAccess = dyn Fn(&[CertificateDer<'static>]) -> Option<Access> + Send + Sync;
 
-/// How connections are secured.
+/// TLS settings.
 #[derive(Clone)]
 pub struct Tls {
-    /// The configuration for the next connection, so that certificates can change. Called for each one. Its ALPN protocols are `h2`
-    /// and `http/1.1`.
+    /// Called for each connection, so that certificates can be rotated. The ALPN protocols must be `h2` and `http/1.1`.
     pub config: Arc<dyn Fn() -> Arc<ServerConfig> + Send + Sync>,
-    /// The access of a client with certificates, which the configuration has verified. `None`: it has to log in.
+    /// The access level for a verified client certificate. `None` means that the client must log in.
     pub access: Arc<CertificateAccess>,
 }
 
-/// Serves a router over TLS until told to stop. Returns when all connections have ended.
+/// Serves a router over TLS until cancelled. Returns once all connections are closed.
 pub async fn serve(listener: TcpListener, tls: Tls, router: Router, stop: CancellationToken) {
     let tracker = TaskTracker::new();
     let (handshakes, connections) = (Arc::new(Semaphore::new(HANDSHAKES)), Arc::new(Semaphore::new(CONNECTIONS)));
@@ -86,13 +86,14 @@ pub async fn serve(listener: TcpListener, tls: Tls, router: Router, stop: Cancel
             drop(connection);
         });
     }
-    // Nobody connects any more before the last connection ends.
+    // Stop accepting before waiting for the open connections.
     drop(listener);
     tracker.close();
     tracker.wait().await;
 }
 
-/// The next connection; `None` when it is time to stop. A host that is short of descriptors tries again in a moment.
+/// Accepts the next connection, or returns `None` on shutdown. Retries after a short delay if the host is out of file
+/// descriptors.
 async fn accept(stop: &CancellationToken, listener: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     loop {
         match stop.run_until_cancelled(listener.accept()).await? {
@@ -107,7 +108,7 @@ async fn accept(stop: &CancellationToken, listener: &TcpListener) -> Option<(Tcp
 
 async fn shake_hands(stream: TcpStream, address: SocketAddr, acceptor: &TlsAcceptor) -> Option<TlsStream<TcpStream>> {
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%address, %error, "a connection is gone");
+        tracing::debug!(%address, %error, "a connection was closed");
         return None;
     }
     match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
@@ -117,21 +118,21 @@ async fn shake_hands(stream: TcpStream, address: SocketAddr, acceptor: &TlsAccep
             None
         }
         Ok(Err(error)) => {
-            tracing::debug!(%address, %error, "a TLS handshake was not finished");
+            tracing::debug!(%address, %error, "a TLS handshake was aborted");
             None
         }
         Err(_elapsed) => {
-            tracing::debug!(%address, "a TLS handshake took too long");
+            tracing::debug!(%address, "a TLS handshake timed out");
             None
         }
     }
 }
 
-/// When something moved on a connection last.
+/// Tracks the last activity on a connection.
 #[derive(Clone)]
 struct Activity {
     start: Instant,
-    /// In seconds after the start.
+    /// Seconds since the connection was opened.
     last: Arc<AtomicU64>,
 }
 
@@ -144,7 +145,7 @@ impl Activity {
         self.last.store(self.start.elapsed().as_secs(), Ordering::Relaxed);
     }
 
-    /// Notes each piece of a body.
+    /// Records activity for each body chunk.
     fn follow(self, body: Body) -> Body {
         self.note();
         Body::new(body.map_frame(move |frame| {
@@ -153,7 +154,7 @@ impl Activity {
         }))
     }
 
-    /// Ends when nothing moved for so long.
+    /// Completes once the connection has been idle for `limit`.
     async fn ended(&self, limit: Duration) {
         loop {
             let quiet = self.start.elapsed().saturating_sub(Duration::from_secs(self.last.load(Ordering::Relaxed)));
@@ -197,7 +198,7 @@ async fn serve_connection(stream: TlsStream<TcpStream>, router: Router, stop: Ca
     let result = match finished {
         Some(result) => result,
         None => {
-            // Requests that still run come to their end.
+            // Let in-flight requests finish.
             connection.as_mut().graceful_shutdown();
             let farewell = async {
                 stop.cancelled().await;
@@ -211,6 +212,6 @@ async fn serve_connection(stream: TlsStream<TcpStream>, router: Router, stop: Ca
         }
     };
     if let Err(error) = result {
-        tracing::debug!(error, "a connection to the registry broke");
+        tracing::debug!(error, "a registry connection failed");
     }
 }

@@ -1,4 +1,4 @@
-//! Lists: repositories, tags, and the manifests that refer to another one.
+//! Listing of repositories, tags and referrers.
 
 use axum::Json;
 use axum::http::header::{CONTENT_TYPE, LINK};
@@ -13,10 +13,10 @@ use crate::catalogue::{Found, Page};
 use crate::refusal::Refusal;
 use crate::registry::{Inner, Parameters};
 
-/// The most entries of one answer. `Link` leads to more.
+/// Maximum number of entries per response. The `Link` header points to the next page.
 const MOST: usize = 1000;
 
-/// The page that a client asks for.
+/// Parses the pagination parameters.
 fn page(query: &Parameters) -> Result<Page, Refusal> {
     let most = match query.get("n") {
         None => MOST,
@@ -28,7 +28,7 @@ fn page(query: &Parameters) -> Result<Page, Refusal> {
     Ok(Page { after: query.get("last").filter(|last| !last.is_empty()).cloned(), most })
 }
 
-/// The address of the next page.
+/// The `Link` header for the next page.
 fn link(path: &str, parameters: &[(&str, &str)]) -> Option<HeaderValue> {
     let mut query = String::new();
     for (name, value) in parameters {
@@ -46,7 +46,7 @@ fn link(path: &str, parameters: &[(&str, &str)]) -> Option<HeaderValue> {
     HeaderValue::from_str(&format!("</v2/{path}{query}>; rel=\"next\"")).ok()
 }
 
-/// Cuts a list to the page, of which one more entry was asked for.
+/// Truncates a list to the page size. The caller fetches one extra entry to detect a next page.
 fn cut(entries: &mut Vec<String>, path: &str, page: &Page) -> Option<HeaderValue> {
     let is_more = entries.len() > page.most;
     entries.truncate(page.most);
@@ -60,7 +60,7 @@ fn linked(document: serde_json::Value, next: Option<HeaderValue>) -> Response {
     response
 }
 
-/// An entry of the list of referrers.
+/// An entry in the referrers list.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Referrer<'a> {
@@ -73,7 +73,7 @@ struct Referrer<'a> {
     annotations: &'a std::collections::BTreeMap<String, String>,
 }
 
-/// The entries after `last` that fit into a document, as JSON, and whether there are more.
+/// Serializes the entries after `last` that fit in one document, and indicates whether more remain.
 fn referrers(found: &[Found], last: Option<&str>, limit: u64) -> (Vec<String>, Option<Digest>) {
     let (mut entries, mut bytes, mut end) = (Vec::new(), 0, None);
     for manifest in found.iter().filter(|manifest| last.is_none_or(|last| manifest.digest.as_str() > last)) {
@@ -85,7 +85,7 @@ fn referrers(found: &[Found], last: Option<&str>, limit: u64) -> (Vec<String>, O
             artifact_type: summary.artifact_type.as_deref(),
             annotations: &summary.annotations,
         });
-        // These types always have a JSON form.
+        // Serializing these types cannot fail.
         let Ok(entry) = entry else { continue };
         bytes += entry.len() as u64 + 1;
         if bytes > limit && end.is_some() {
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn many_referrers_come_in_several_documents() {
+    fn many_referrers_are_paginated() {
         let annotations = BTreeMap::from([("a".to_owned(), "b".repeat(100))]);
         let mut found: Vec<_> = (0..10u8)
             .map(|number| Found {
@@ -190,7 +190,7 @@ mod tests {
             }
         }
         assert_eq!(seen, found.len());
-        // One that is too large comes alone.
+        // An oversized entry gets its own page.
         assert_eq!(referrers(&found, None, 1).0.len(), 1);
     }
 }

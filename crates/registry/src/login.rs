@@ -1,8 +1,8 @@
-//! Pure. The name and token of an `Authorization` header, and how long a wrong login waits.
+//! Pure. Parses the `Authorization` header and computes the backoff for failed logins.
 //!
-//! Docker asks for a login only where `/v2/` answers 401, and then it needs one for everything. So a registry that everybody may
-//! pull from uses the token authentication of the distribution project. Its tokens are the credentials as HTTP Basic sends them, or
-//! [`NOBODY`].
+//! Docker asks for a login only if `/v2/` returns 401, and then requires one for every request. A registry that allows
+//! anonymous pulls therefore uses the distribution project's token authentication. Its tokens are either the
+//! credentials in HTTP Basic encoding or [`NOBODY`].
 
 use std::time::Duration;
 
@@ -10,28 +10,28 @@ use base64::Engine as _;
 
 use crate::catalogue::Login;
 
-/// Longer headers are no logins of ours.
+/// Maximum header length. None of our logins is longer.
 const LONGEST: usize = 4096;
-/// So many wrong logins of an address cost no time.
+/// Number of failed logins per address before throttling starts.
 const FREE: u32 = 5;
-/// The first pause. Each further one is twice as long.
+/// Initial backoff. It doubles with each further failure.
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
-/// The longest pause.
+/// Maximum backoff.
 const LONGEST_PAUSE: Duration = Duration::from_secs(4);
 
-/// The token of clients without a login: an empty name and an empty password.
+/// The token for anonymous clients: an empty username and password.
 pub(crate) const NOBODY: &str = "Og==";
 
-/// Who asks.
+/// The identity that a client claims.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Claimed {
     /// There is no header.
     Nothing,
-    /// Nobody in particular.
+    /// Explicitly anonymous.
     Nobody,
-    /// Somebody with a name and a token.
+    /// A username and token.
     Login(Login),
-    /// The header cannot be read.
+    /// The header is malformed.
     Unclear,
 }
 
@@ -40,7 +40,7 @@ pub(crate) fn token(login: &Login) -> String {
     base64::engine::general_purpose::STANDARD.encode(format!("{}:{}", login.username, login.password))
 }
 
-/// Reads HTTP Basic authentication (RFC 7617), and our tokens.
+/// Parses HTTP Basic authentication (RFC 7617) and our bearer tokens.
 pub(crate) fn claimed(authorization: Option<&str>) -> Claimed {
     let Some(header) = authorization.map(str::trim).filter(|header| !header.is_empty()) else {
         return Claimed::Nothing;
@@ -54,7 +54,7 @@ pub(crate) fn claimed(authorization: Option<&str>) -> Claimed {
     let text = base64::engine::general_purpose::STANDARD.decode(encoded.trim()).ok();
     let text = text.and_then(|text| String::from_utf8(text).ok());
     match text.as_deref().and_then(|text| text.split_once(':')) {
-        // Clients without a login answer a challenge like this.
+        // This is how clients without credentials respond to a challenge.
         Some(("", "")) => Claimed::Nobody,
         Some((username, password)) => {
             Claimed::Login(Login { username: username.to_owned(), password: password.to_owned() })
@@ -63,7 +63,7 @@ pub(crate) fn claimed(authorization: Option<&str>) -> Claimed {
     }
 }
 
-/// How long the next login of an address waits after so many wrong ones.
+/// The delay before an address's next login, given its number of failures.
 pub(crate) fn pause(failures: u32) -> Duration {
     match failures.checked_sub(FREE) {
         None => Duration::ZERO,
@@ -82,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_of_clients() {
+    fn parses_client_headers() {
         let login = |username: &str, password: &str| {
             Claimed::Login(Login { username: username.into(), password: password.into() })
         };
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn guessing_becomes_slow() {
+    fn backoff_grows_with_failures() {
         assert_eq!(pause(0), Duration::ZERO);
         assert_eq!(pause(FREE), FIRST_PAUSE);
         assert_eq!(pause(u32::MAX), LONGEST_PAUSE);
@@ -110,7 +110,7 @@ mod tests {
         }
 
         #[test]
-        fn every_login_is_read_back(username in "[^:\\pC]{1,20}", password in "\\PC{0,20}") {
+        fn logins_round_trip(username in "[^:\\pC]{1,20}", password in "\\PC{0,20}") {
             let login = Login { username, password };
             let header = format!("Bearer {}", token(&login));
             prop_assert_eq!(claimed(Some(&header)), Claimed::Login(login));

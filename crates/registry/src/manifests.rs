@@ -1,4 +1,4 @@
-//! Manifests: their text is a blob, their names are the cluster's.
+//! Manifests. Their content is stored as blobs, and their names in the cluster state.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -29,18 +29,18 @@ fn unknown(repository: &str, target: &Target) -> Refusal {
     Refusal::ManifestUnknown { repository: repository.to_owned(), target }
 }
 
-/// Reads the body of a request, or refuses one that is too long.
+/// Reads a request body, rejecting one that is too large.
 async fn read(body: Body) -> Result<Bytes, Refusal> {
     let limit = usize::try_from(MANIFEST_LIMIT).unwrap_or(usize::MAX);
     match Limited::new(body, limit).collect().await {
         Ok(text) => Ok(text.to_bytes()),
         Err(error) if error.is::<LengthLimitError>() => Err(Refusal::ManifestTooLarge(MANIFEST_LIMIT)),
-        Err(_) => Err(Refusal::ManifestInvalid("the connection broke off".to_owned())),
+        Err(_) => Err(Refusal::ManifestInvalid("the connection was interrupted".to_owned())),
     }
 }
 
 impl Inner {
-    /// Looks for a manifest in the catalogue, and then in the registry that its name or `namespace` means.
+    /// Looks up a manifest in the catalogue, then in the upstream registry indicated by its name or `namespace`.
     async fn find_manifest(
         self: &Arc<Self>,
         repository: &str,
@@ -82,26 +82,29 @@ impl Inner {
         Ok(response)
     }
 
-    /// The text of a manifest, verified: from this host, or from another one.
+    /// Reads and verifies a manifest from this host or another one.
     async fn manifest_text(&self, digest: &Digest) -> Result<Bytes, Refusal> {
         let (store, wanted) = (self.store.clone(), digest.clone());
         match tokio::task::spawn_blocking(move || store.read_blob(&wanted, MANIFEST_LIMIT)).await? {
             Ok(text) => return Ok(text.into()),
             Err(stack_images::content::ContentError::Missing(_)) => {}
-            // Another host may have a copy that is whole.
-            Err(error) => tracing::error!(error = &error as &dyn std::error::Error, "a manifest is read elsewhere"),
+            // Another host may have an intact copy.
+            Err(error) => tracing::error!(
+                error = &error as &dyn std::error::Error,
+                "could not read a manifest locally; trying another host"
+            ),
         }
         let mut pieces = self.catalogue.read(digest, None).await?;
         let mut text = Vec::new();
         let broken = |reason: String| Refusal::Unavailable(format!("manifest {digest} cannot be read: {reason}"));
         while let Some(piece) = pieces.try_next().await.map_err(|error| broken(error.to_string()))? {
             if text.len() as u64 + piece.len() as u64 > MANIFEST_LIMIT {
-                return Err(broken("it is too long".to_owned()));
+                return Err(broken("it is too large".to_owned()));
             }
             text.extend_from_slice(&piece);
         }
         if Digest::of(&text) != *digest {
-            return Err(broken("another host sent other content".to_owned()));
+            return Err(broken("another host sent content with the wrong digest".to_owned()));
         }
         Ok(text.into())
     }
@@ -120,7 +123,7 @@ impl Inner {
             Target::Digest(expected) if *expected == digest => None,
             Target::Digest(expected) => {
                 return Err(Refusal::DigestInvalid(format!(
-                    "the manifest is {digest}, but the address says {expected}"
+                    "the manifest has digest {digest}, but the URL specifies {expected}"
                 )));
             }
         };
@@ -138,11 +141,11 @@ impl Inner {
         Ok(response)
     }
 
-    /// Stores a manifest whose content is complete, and keeps it with all content that is here.
+    /// Stores a manifest whose content is complete, and pins it along with its local content.
     async fn take_manifest(self: &Arc<Self>, repository: &str, found: &Found, text: Bytes) -> Result<(), Refusal> {
         let mut kept: BTreeSet<Digest> = found.summary.blobs.keys().cloned().collect();
         kept.insert(found.digest.clone());
-        // First the lease, then the check: what is found stays.
+        // Take the lease before checking, so that the content cannot be collected afterwards.
         let mut lease = self.store.lease_blobs();
         for digest in &kept {
             lease.add(digest);
@@ -151,10 +154,10 @@ impl Inner {
             let unknown = || Refusal::ContentUnknown { what: "blob", digest: digest.clone() };
             let (place, bytes) = self.find_blob(digest).await?.ok_or_else(unknown)?;
             if bytes != *stated {
-                let reason = format!("it says that {digest} has {stated} bytes, but it has {bytes}");
+                let reason = format!("it lists {digest} as {stated} bytes, but the blob is {bytes}");
                 return Err(Refusal::ManifestInvalid(reason));
             }
-            // A layer of a base image: its client found it in the mirror, and did not push it.
+            // A base image layer that the client found through the mirror and therefore did not push.
             if let Place::Upstream(source) = place
                 && let Some(download) = self.download(&source, digest, bytes)?
             {

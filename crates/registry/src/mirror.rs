@@ -1,8 +1,9 @@
-//! Images of other registries: fetched when a client asks, stored, and answered from here when the registry does not answer.
+//! Pull-through cache for upstream registries. Images are fetched on demand, stored, and served locally when the
+//! upstream is unavailable.
 //!
-//! Pins keep them, and are the whole memory across restarts: `mirror/NAME:TAG` has the digest of a tag, `mirror/NAME@DIGEST` a
-//! manifest with its content. The catalogue learns a manifest when all its content is here. Of an index it learns the manifests
-//! that were asked for.
+//! Pins retain them and are the only state that survives a restart: `mirror/NAME:TAG` holds a tag's digest, and
+//! `mirror/NAME@DIGEST` a manifest with its content. A manifest is added to the catalogue once all its content is
+//! stored. For an index, only the requested manifests are added.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, Weak};
@@ -19,29 +20,29 @@ use crate::refusal::Refusal;
 use crate::registry::{Inner, lock};
 use crate::upstream::{Source, places};
 
-/// The beginning of the names of these pins.
+/// Name prefix of mirror pins.
 const PIN: &str = "mirror/";
-/// A tag is looked up at its registry once in this time.
+/// How long a tag lookup is cached.
 const CURRENT: Duration = Duration::from_secs(60);
-/// A registry has so long to answer if there is something stored.
+/// Upstream timeout when a cached copy is available.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// An image that nobody asks for stays this long, in seconds.
+/// How long an unused image is kept, in seconds.
 const UNUSED: u64 = 7 * 24 * 60 * 60;
-/// A pin of an image in use is written again after this time, in seconds.
+/// Interval for renewing the pin of an image in use, in seconds.
 const RENEWED: u64 = 24 * 60 * 60;
 
-/// A tag of another registry.
+/// An upstream tag.
 struct Tag {
     digest: Digest,
-    /// When it was looked up last.
+    /// Time of the last upstream lookup.
     checked: Option<Instant>,
     used: bool,
 }
 
-/// A manifest of another registry.
+/// An upstream manifest.
 struct Stored {
     summary: ManifestSummary,
-    /// What the catalogue knows: the manifests of an index, and the tags.
+    /// What was last published to the catalogue: the manifests of an index, and the tags.
     told: Option<(BTreeSet<Digest>, BTreeSet<String>)>,
     used: bool,
 }
@@ -52,14 +53,14 @@ struct Repository {
     manifests: BTreeMap<Digest, Stored>,
 }
 
-/// What this host has of other registries.
+/// This host's cache of upstream content.
 #[derive(Default)]
 pub(crate) struct Mirror {
-    /// By their names in the catalogue.
+    /// Keyed by catalogue name.
     repositories: Mutex<BTreeMap<String, Repository>>,
-    /// The places of all content.
+    /// The source and size of each blob.
     blobs: Mutex<HashMap<Digest, (Source, u64)>>,
-    /// One lock for each question, so that it is asked once.
+    /// One lock per request key, to deduplicate concurrent requests.
     turns: Mutex<HashMap<String, Weak<tokio::sync::Mutex<()>>>>,
     pub(crate) downloads: Arc<Downloads>,
 }
@@ -77,7 +78,7 @@ impl Mirror {
         turn
     }
 
-    /// Where a blob comes from, and its length.
+    /// The source and size of a blob.
     pub(crate) fn blob(&self, digest: &Digest) -> Option<(Source, u64)> {
         lock(&self.blobs).get(digest).cloned()
     }
@@ -89,7 +90,7 @@ impl Mirror {
         Some(Found { digest: digest.clone(), summary: stored.summary.clone() })
     }
 
-    /// A stored tag, and whether it was looked up lately.
+    /// A cached tag and whether it is still fresh.
     fn tag(&self, name: &str, tag: &str) -> Option<(Digest, bool)> {
         let mut repositories = lock(&self.repositories);
         let tag = repositories.get_mut(name)?.tags.get_mut(tag)?;
@@ -114,7 +115,7 @@ impl Mirror {
         });
     }
 
-    /// What the catalogue should learn of a repository: manifests that are complete, then indexes with these manifests.
+    /// A repository's pending catalogue updates: complete manifests first, then the indexes that list them.
     fn news(&self, name: &str, is_here: impl Fn(&Digest) -> bool) -> Vec<(Found, BTreeSet<String>)> {
         let repositories = lock(&self.repositories);
         let Some(Repository { tags, manifests }) = repositories.get(name) else { return Vec::new() };
@@ -153,7 +154,7 @@ impl Mirror {
 }
 
 impl Inner {
-    /// Reads the pins of an earlier process.
+    /// Restores the mirror state from its pins.
     pub(crate) fn read_mirror(&self) -> Result<(), RecordError> {
         for (name, pin) in self.store.pins()? {
             let Some(name) = name.strip_prefix(PIN) else { continue };
@@ -161,7 +162,7 @@ impl Inner {
                 let source = places(name, None, &self.settings.upstreams).source;
                 let digest = digest.parse::<Digest>().ok();
                 let (Some(source), Some(digest)) = (source, digest) else { continue };
-                // One that is damaged comes again.
+                // A corrupt manifest is fetched again on demand.
                 let text = self.store.read_blob(&digest, MANIFEST_LIMIT).ok();
                 let summary = text.and_then(|text| ManifestSummary::read(None, &text).ok());
                 if let Some(summary) = summary {
@@ -174,7 +175,7 @@ impl Inner {
         Ok(())
     }
 
-    /// A manifest of another registry: current if the registry answers, else as it was.
+    /// Gets an upstream manifest, falling back to the cached one if the upstream is unavailable.
     pub(crate) async fn mirrored(self: &Arc<Self>, source: &Source, target: &Target) -> Result<Option<Found>, Refusal> {
         let name = source.name();
         let tag = match target {
@@ -200,7 +201,7 @@ impl Inner {
         let found = match (answer, stored) {
             (Ok(found), _) => found,
             (Err(error), Some(stored)) if error.is_retryable() => {
-                tracing::warn!(%reference, reason = full_text(&error), "the registry does not answer; the stored image is used");
+                tracing::warn!(%reference, reason = full_text(&error), "the upstream registry is not responding; serving the cached image");
                 stored
             }
             (Err(PullError::NotFound { .. } | PullError::Unauthorized { .. } | PullError::Denied { .. }), _) => {
@@ -226,7 +227,7 @@ impl Inner {
         }
     }
 
-    /// The length of a blob of another registry whose manifest this host does not know.
+    /// The size of an upstream blob whose manifest this host has not seen.
     pub(crate) async fn mirrored_blob_bytes(&self, source: &Source, digest: &Digest) -> Result<Option<u64>, Refusal> {
         let Some(reference) = source.pinned(digest) else { return Ok(None) };
         match self.store.upstream_blob_bytes(&reference, digest).await {
@@ -235,7 +236,7 @@ impl Inner {
         }
     }
 
-    /// What this host or the cluster has.
+    /// Looks up a manifest on this host or in the cluster.
     async fn known(&self, name: &str, target: &Target) -> Option<Found> {
         if let Target::Digest(digest) = target
             && let Some(found) = self.mirror.manifest(name, digest)
@@ -243,11 +244,11 @@ impl Inner {
         {
             return Some(found);
         }
-        // Without the cluster, the other registry is asked.
+        // If the cluster is unavailable, fall back to the upstream.
         self.catalogue.find(name, target).await.ok().flatten()
     }
 
-    /// The present manifest of a tag. It is fetched only if it is another one than `stored`.
+    /// Resolves a tag upstream. The manifest is fetched only if it differs from `stored`.
     async fn ask(
         self: &Arc<Self>,
         source: &Source,
@@ -280,7 +281,7 @@ impl Inner {
         };
         tokio::task::spawn_blocking(work).await.map_err(|_| PullError::Interrupted)??;
         self.mirror.note_manifest(source, &found, true);
-        tracing::info!(%reference, digest = %found.digest, "a manifest of another registry was stored");
+        tracing::info!(%reference, digest = %found.digest, "cached a manifest from an upstream registry");
         Ok(found)
     }
 
@@ -291,14 +292,14 @@ impl Inner {
             let (inner, pin, blobs) =
                 (Arc::clone(self), format!("{PIN}{name}:{tag}"), BTreeSet::from([digest.clone()]));
             tokio::task::spawn_blocking(move || inner.change_pins(|| inner.store.pin(&pin, blobs))).await??;
-            // It may be complete already.
+            // All its content may already be stored.
             let (inner, name) = (Arc::clone(self), name.to_owned());
             tokio::spawn(async move { inner.tell(&name).await });
         }
         Ok(())
     }
 
-    /// Tells the catalogue what is complete.
+    /// Publishes complete manifests to the catalogue.
     pub(crate) async fn tell(&self, name: &str) {
         let turn = self.mirror.turn(format!("tell {name}"));
         let _turn = turn.lock().await;
@@ -310,13 +311,14 @@ impl Inner {
             }
             match told {
                 Ok(()) => self.mirror.note_told(name, &found, tags),
-                // The next blob or tag tries again.
-                Err(error) => tracing::warn!(name, %error, "the cluster does not learn an image of another registry"),
+                // The next blob or tag triggers a retry.
+                Err(error) => tracing::warn!(name, %error, "could not publish a mirrored image to the cluster"),
             }
         }
     }
 
-    /// Renews the pins of images in use, and releases those of others. Whether any was released. Called while pins change.
+    /// Renews the pins of images in use and releases the rest. Returns whether any were released. The caller holds the
+    /// pin lock.
     pub(crate) fn expire_mirror(&self, now: u64) -> Result<bool, RecordError> {
         let mut over = Vec::new();
         for (full, pin) in self.store.pins()? {

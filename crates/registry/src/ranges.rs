@@ -1,19 +1,19 @@
-//! Pure. The headers `Range` (RFC 9110 section 14.2) and `Content-Range` (distribution specification, chunked uploads).
+//! Pure. Parses the `Range` (RFC 9110 section 14.2) and `Content-Range` (distribution specification, chunked uploads)
+//! headers.
 
 use std::ops::Range;
 
-/// The part of a blob that a request asks for.
+/// The requested part of a blob.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Asked {
-    /// All of it. Several ranges and other units are answered like this too.
+    /// The whole blob. Also used for multiple ranges and unknown units.
     All,
-    /// These bytes.
     Part(Range<u64>),
-    /// Nothing that the blob has.
+    /// The range is not satisfiable.
     Outside,
 }
 
-/// Reads a `Range` for a blob of `length` bytes.
+/// Parses a `Range` header for a blob of `length` bytes.
 pub(crate) fn asked(header: Option<&str>, length: u64) -> Asked {
     let Some((first, last)) =
         header.and_then(|header| header.trim().strip_prefix("bytes=")).and_then(|range| range.split_once('-'))
@@ -29,14 +29,14 @@ pub(crate) fn asked(header: Option<&str>, length: u64) -> Asked {
         (Some(Some(first)), Some(last)) if last.is_none_or(|last| last >= first) => {
             (first, last.unwrap_or(u64::MAX).saturating_add(1).min(length))
         }
-        // The last bytes.
+        // A suffix range.
         (Some(None), Some(Some(count))) => (length - count.min(length), length),
         _ => return Asked::All,
     };
     if start < end { Asked::Part(start..end) } else { Asked::Outside }
 }
 
-/// Reads the `Content-Range` of a chunk: `0-99`. Clients also send `bytes 0-99/200`.
+/// Parses a chunk's `Content-Range`: `0-99`. Some clients send `bytes 0-99/200`.
 pub(crate) fn chunk(header: &str) -> Option<Range<u64>> {
     let range = header.trim();
     let range = range.strip_prefix("bytes").unwrap_or(range).trim_start_matches(['=', ' ']);
@@ -86,7 +86,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_part_is_never_outside(header in "(bytes=)?[0-9]{0,21}-?[0-9, -]{0,21}", length in any::<u64>()) {
+        fn range_is_always_within_the_blob(header in "(bytes=)?[0-9]{0,21}-?[0-9, -]{0,21}", length in any::<u64>()) {
             if let Asked::Part(part) = asked(Some(&header), length) {
                 prop_assert!(part.start < part.end && part.end <= length);
             }

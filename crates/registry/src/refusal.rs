@@ -1,4 +1,4 @@
-//! Refusals, with the codes of the distribution specification.
+//! Error responses, with the codes of the distribution specification.
 
 use axum::Json;
 use axum::http::{HeaderName, HeaderValue, StatusCode};
@@ -9,7 +9,7 @@ use stack_oci::Digest;
 
 use crate::catalogue::CatalogueError;
 
-/// Why a request is refused. The status and code of each are in [`Refusal::code`].
+/// Why a request was rejected. [`Refusal::code`] gives the status and code of each variant.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Refusal {
     #[error("this host has no blob {0} for this registry")]
@@ -18,16 +18,16 @@ pub(crate) enum Refusal {
     UploadInvalid(String),
     #[error("there is no such upload; start again")]
     UploadUnknown,
-    /// A chunk does not continue the upload.
-    #[error("the upload has {0} bytes; the next chunk must begin there")]
+    /// A chunk does not start at the current offset.
+    #[error("the upload has {0} bytes; the next chunk must start at that offset")]
     OutOfOrder(u64),
     #[error("{0}")]
     DigestInvalid(String),
     #[error("the manifest refers to {what} {digest}, which this registry does not have; push it first")]
     ContentUnknown { what: &'static str, digest: Digest },
-    #[error("the manifest is refused: {0}")]
+    #[error("the manifest is invalid: {0}")]
     ManifestInvalid(String),
-    #[error("a manifest may have {0} bytes")]
+    #[error("a manifest must not exceed {0} bytes")]
     ManifestTooLarge(u64),
     #[error("{repository} has no manifest {target}")]
     ManifestUnknown { repository: String, target: String },
@@ -39,28 +39,29 @@ pub(crate) enum Refusal {
     PageInvalid,
     #[error("{0}")]
     SizeInvalid(String),
-    #[error("log in with a name and a token of this cluster: `docker login`")]
+    #[error("log in with a username and token for this cluster: `docker login`")]
     Unauthorized,
     #[error("{0}")]
     Denied(String),
     #[error("{0}")]
     Unsupported(String),
-    #[error("too many wrong logins from your address; wait a minute")]
+    #[error("too many failed logins from your address; wait a minute")]
     TooManyLogins,
     #[error("{0}")]
     Busy(String),
-    #[error("there is no such address; the registry's is /v2/")]
+    #[error("unknown path; the registry API is at /v2/")]
     NoRoute,
-    #[error("the disk of this host is full; remove images that are not used, then push again")]
+    #[error("the disk of this host is full; remove unused images, then push again")]
     DiskFull,
     #[error("{0}")]
     Unavailable(String),
-    #[error("this host cannot do that now; its log has the reason")]
+    #[error("internal error; see this host's log for details")]
     Internal,
 }
 
 impl Refusal {
-    /// The status, and the code of the specification. `UNAVAILABLE` and `UNKNOWN` are those of the distribution project.
+    /// The HTTP status and the specification's error code. `UNAVAILABLE` and `UNKNOWN` come from the distribution
+    /// project.
     fn code(&self) -> (StatusCode, &'static str) {
         match self {
             Self::BlobUnknown(_) => (StatusCode::NOT_FOUND, "BLOB_UNKNOWN"),
@@ -87,9 +88,9 @@ impl Refusal {
         }
     }
 
-    /// For errors of which clients learn nothing. The log has them.
+    /// Logs an internal error without exposing its details to the client.
     pub(crate) fn internal(error: &(dyn std::error::Error + 'static)) -> Self {
-        tracing::error!(error, "the registry cannot answer a request");
+        tracing::error!(error, "a registry request failed");
         Self::Internal
     }
 }

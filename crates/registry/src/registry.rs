@@ -1,4 +1,4 @@
-//! The registry of one host: its parts, its router, and what it removes in time.
+//! A host's registry: shared state, router and periodic cleanup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,34 +27,31 @@ use crate::refusal::Refusal;
 use crate::route::{Route, route};
 use crate::uploads::Sessions;
 
-/// How often old uploads and pins are looked for.
+/// Interval between scans for expired uploads and pins.
 const TIDY: Duration = Duration::from_secs(10 * 60);
-/// An upload to which nothing comes expires after this time.
+/// An idle upload expires after this long.
 const ABANDONED: Duration = Duration::from_secs(24 * 60 * 60);
-/// The most remembered names of repositories without a manifest.
+/// Maximum number of empty repositories to remember.
 const MOST_NAMES: usize = 1000;
 
-/// What an operator decides.
+/// Operator-provided settings.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Settings {
-    /// Whether everybody who reaches the port may pull.
+    /// Whether unauthenticated clients may pull.
     pub anonymous_pull: bool,
-    /// Registries whose images come through this one: `docker.io`, `registry.example:5000`.
+    /// Upstream registries to mirror: `docker.io`, `registry.example:5000`.
     pub upstreams: Vec<String>,
 }
 
-/// Why there is no registry.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
-    /// The directory of uploads cannot be used.
-    #[error("cannot open the uploads of the registry")]
+    #[error("cannot open the registry's uploads")]
     Uploads(#[from] ContentError),
-    /// The pins cannot be read.
-    #[error("cannot read the pins of the registry")]
+    #[error("cannot read the registry's pins")]
     Pins(#[from] RecordError),
 }
 
-/// The registry of one host. Clones are the same registry.
+/// A host's registry. Clones share the same state.
 #[derive(Clone)]
 pub struct Registry {
     inner: Arc<Inner>,
@@ -68,19 +65,19 @@ pub(crate) struct Inner {
     pub(crate) settings: Settings,
     pub(crate) logins: Logins,
     pub(crate) mirror: Mirror,
-    /// Blobs that were pushed here, as the pins have them.
+    /// Blobs pushed to this host, mirroring the pins.
     pushed: Mutex<BTreeSet<Digest>>,
-    /// Held while pins change, by threads that may wait for the disk.
+    /// Serializes pin changes. Lock it only on blocking threads.
     pinning: Mutex<()>,
-    /// Repositories that exist only because something was pushed to them or removed from them lately.
+    /// Repositories that exist only because of a recent push or deletion.
     names: Mutex<BTreeSet<String>>,
 }
 
-/// The parameters of an address.
+/// URL query parameters.
 pub(crate) type Parameters = BTreeMap<String, String>;
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // Only whole values are put in.
+    // Ignore poisoning: values are only ever replaced whole.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -89,10 +86,10 @@ fn now() -> u64 {
 }
 
 impl Registry {
-    /// Makes the registry of a host. Unfinished uploads of an earlier one go on.
+    /// Creates a host's registry. Uploads from before a restart can be resumed.
     ///
     /// # Errors
-    /// When the image store cannot be read or written.
+    /// Fails if the image store cannot be read or written.
     pub fn new(store: ImageStore, catalogue: Arc<dyn Catalogue>, settings: Settings) -> Result<Self, RegistryError> {
         let uploads = store.uploads()?;
         let inner = Inner {
@@ -112,7 +109,7 @@ impl Registry {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// The distribution API. Each request needs a login, or an [`Access`] among its extensions.
+    /// The distribution API. Each request needs a login or an [`Access`] extension.
     pub fn router(&self) -> Router {
         Router::new()
             .route("/v2", any(base))
@@ -122,20 +119,21 @@ impl Registry {
             .with_state(self.clone())
     }
 
-    /// Removes abandoned uploads, and releases pushed blobs that the cluster has or nobody wants, until told to stop.
+    /// Periodically removes abandoned uploads and unpins pushed blobs that are replicated or unreferenced, until
+    /// cancelled.
     pub async fn maintain(&self, stop: CancellationToken) {
         while stop.run_until_cancelled(tokio::time::sleep(TIDY)).await.is_some() {
             self.tidy().await;
         }
     }
 
-    /// Does this once.
+    /// Runs one cleanup pass.
     pub async fn tidy(&self) {
         if let Err(error) = self.inner.expire_uploads().await {
-            tracing::warn!(%error, "old uploads stay");
+            tracing::warn!(%error, "could not remove expired uploads");
         }
         if let Err(error) = self.inner.release_pins().await {
-            tracing::warn!(%error, "old pins of the registry stay");
+            tracing::warn!(%error, "could not release expired registry pins");
         }
     }
 }
@@ -153,7 +151,7 @@ async fn named(
 }
 
 impl Inner {
-    /// Answers a request for a path behind `/v2/`; `Err` if it is not valid UTF-8.
+    /// Handles a request for a path under `/v2/`. `path` is `Err` if it is not valid UTF-8.
     async fn respond(self: &Arc<Self>, path: Result<&str, ()>, request: Request) -> Response {
         let (parts, body) = request.into_parts();
         let mut response = self.answer(path, &parts, body).await.unwrap_or_else(IntoResponse::into_response);
@@ -167,17 +165,17 @@ impl Inner {
 
     async fn answer(self: &Arc<Self>, path: Result<&str, ()>, parts: &Parts, body: Body) -> Result<Response, Refusal> {
         let Query(query) = Query::<Parameters>::try_from_uri(&parts.uri)
-            .map_err(|_| Refusal::NameInvalid("the query of the address cannot be read".to_owned()))?;
+            .map_err(|_| Refusal::NameInvalid("the query string is invalid".to_owned()))?;
         let is_read = matches!(parts.method, Method::GET | Method::HEAD);
         if path == Ok("_token") && is_read {
             return self.token(parts, &query).await;
         }
-        // Before anything else: strangers learn nothing about names.
+        // Authorize first, so that unauthenticated clients learn nothing about repository names.
         let access = self.access(parts, if is_read { Access::Read } else { Access::Write }).await?;
         if path == Ok("") && access == Access::Read && is_stranger(parts) {
             return Err(Refusal::Unauthorized);
         }
-        let path = path.map_err(|()| Refusal::NameInvalid("the address is not valid UTF-8".to_owned()))?;
+        let path = path.map_err(|()| Refusal::NameInvalid("the path is not valid UTF-8".to_owned()))?;
         self.dispatch(route(path)?, parts, &query, body).await
     }
 
@@ -216,7 +214,7 @@ impl Inner {
                 self.finish_upload(parts, &repository, &id, query, body).await
             }
             (Route::Upload { id, .. }, &Method::DELETE) => self.cancel_upload(&id).await,
-            _ => Err(Refusal::Unsupported(format!("{} is not possible here", parts.method))),
+            _ => Err(Refusal::Unsupported(format!("{} is not allowed on this path", parts.method))),
         }
     }
 
@@ -224,13 +222,13 @@ impl Inner {
         axum::Json(serde_json::json!({})).into_response()
     }
 
-    /// Changes pins and what depends on them, one after the other.
+    /// Changes pins and dependent state under the pin lock.
     pub(crate) fn change_pins<T>(&self, change: impl FnOnce() -> Result<T, RecordError>) -> Result<T, RecordError> {
         let _changing = lock(&self.pinning);
         change()
     }
 
-    /// Reads which blobs were pushed here.
+    /// Loads the set of pushed blobs from the pins.
     fn read_pins(&self) -> Result<(), RecordError> {
         let pins = self.store.pins()?;
         let of_uploads = pins.into_iter().filter(|(name, _)| name.starts_with(UPLOAD_PIN));
@@ -238,12 +236,12 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether a blob was pushed to this host, and waits for its manifest or is new.
+    /// Whether a blob was pushed to this host and is either new or still waiting for its manifest.
     pub(crate) fn is_pushed(&self, digest: &Digest) -> bool {
         lock(&self.pushed).contains(digest)
     }
 
-    /// Keeps blobs on this host until the cluster has them, durably. `name` is the digest that they belong to.
+    /// Durably pins blobs on this host until the cluster has replicated them. `name` is the digest they belong to.
     pub(crate) fn keep(&self, name: &Digest, blobs: BTreeSet<Digest>) -> Result<(), RecordError> {
         self.change_pins(|| {
             self.store.pin(&format!("{UPLOAD_PIN}{name}"), blobs.clone())?;
@@ -252,7 +250,7 @@ impl Inner {
         })
     }
 
-    /// Gives up a pushed blob. False if there is none.
+    /// Unpins a pushed blob. Returns false if there is none.
     pub(crate) async fn give_up(self: &Arc<Self>, digest: &Digest) -> Result<bool, Refusal> {
         if !self.is_pushed(digest) {
             return Ok(false);
@@ -279,7 +277,7 @@ impl Inner {
 
     async fn collect(&self) {
         if let Err(error) = self.store.collect().await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "blobs of the registry still take space");
+            tracing::warn!(error = &error as &dyn std::error::Error, "could not free unused registry blobs");
         }
     }
 
@@ -303,7 +301,7 @@ impl Inner {
             let Some(digest) = name.strip_prefix(UPLOAD_PIN).filter(|_| is_due(age)) else { continue };
             let known = self.is_known(digest, &pin.blobs).await;
             if known == Known::Unclear {
-                // Each further question may take as long.
+                // Stop here, because every further request may time out too.
                 break;
             }
             if is_over(age, known) {
@@ -313,7 +311,7 @@ impl Inner {
         let inner = Arc::clone(self);
         let release = move || {
             inner.change_pins(|| {
-                // One that was pushed again meanwhile stays.
+                // Keep pins that were pushed again in the meantime.
                 let present = inner.store.pins()?;
                 let over: Vec<_> = over
                     .into_iter()
@@ -331,7 +329,8 @@ impl Inner {
         Ok(())
     }
 
-    /// Whether manifests of the cluster refer to the blobs of a pin. That of a manifest has its name, and counts by its content.
+    /// Whether the cluster's manifests reference a pin's blobs. A manifest's pin is named after the manifest and is
+    /// checked by its content.
     async fn is_known(&self, name: &str, blobs: &BTreeSet<Digest>) -> Known {
         let content: Vec<_> = blobs.iter().filter(|blob| blobs.len() == 1 || blob.as_str() != name).collect();
         for blob in content {
@@ -344,7 +343,7 @@ impl Inner {
         Known::Yes
     }
 
-    /// Remembers that a repository exists, though the cluster may have nothing in it.
+    /// Remembers that a repository exists, even if the cluster has nothing in it.
     pub(crate) fn note_name(&self, repository: &str) {
         let mut names = lock(&self.names);
         if names.len() >= MOST_NAMES {

@@ -1,4 +1,4 @@
-//! Pure. The addresses of the distribution API. Names of repositories may have slashes, so the last parts decide.
+//! Pure. Parses distribution API paths. Repository names may contain slashes, so paths are matched from the end.
 
 use stack_oci::Digest;
 use stack_oci::reference::{is_repository, is_tag};
@@ -6,7 +6,7 @@ use stack_oci::reference::{is_repository, is_tag};
 use crate::catalogue::Target;
 use crate::refusal::Refusal;
 
-/// What a request is about.
+/// The resource that a request addresses.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     /// `/v2/`.
@@ -27,19 +27,19 @@ pub(crate) enum Route {
     Referrers { repository: String, subject: Digest },
 }
 
-/// Reads a digest. Algorithms other than SHA-256 get their own reason.
+/// Parses a digest. Algorithms other than SHA-256 get a specific error.
 pub(crate) fn digest(text: &str) -> Result<Digest, Refusal> {
     text.parse().map_err(|error: stack_oci::ParseDigestError| {
         let algorithm = text.split(':').next().unwrap_or_default();
         Refusal::DigestInvalid(if matches!(algorithm, "sha512" | "sha384" | "blake3") && text.contains(':') {
-            format!("digests of {algorithm} are not supported; use sha256")
+            format!("{algorithm} digests are not supported; use sha256")
         } else {
             error.to_string()
         })
     })
 }
 
-/// Reads a path without its `/v2/`.
+/// Parses a path without its `/v2/` prefix.
 pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
     let path = path.trim_start_matches('/');
     if path.is_empty() {
@@ -54,8 +54,8 @@ pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
         }
         let shown: String = repository.chars().take(100).collect();
         Err(Refusal::NameInvalid(format!(
-            "`{shown}` is no name of a repository: it has at most 255 lower-case letters and digits, separated by `.`, `_`, `__`, \
-             `-` or `/`"
+            "`{shown}` is not a valid repository name: use at most 255 lower-case letters and digits, separated by \
+             `.`, `_`, `__`, `-` or `/`"
         )))
     };
     if let Some(repository) = path.strip_suffix("/tags/list") {
@@ -76,7 +76,7 @@ pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
     }
     if let Some(repository) = rest.strip_suffix("/manifests") {
         let repository = named(repository)?;
-        // A tag never has a colon.
+        // A tag never contains a colon.
         let target = if last.contains(':') {
             Target::Digest(digest(last)?)
         } else if is_tag(last) {
@@ -84,7 +84,8 @@ pub(crate) fn route(path: &str) -> Result<Route, Refusal> {
         } else {
             let shown: String = last.chars().take(130).collect();
             return Err(Refusal::ManifestInvalid(format!(
-                "`{shown}` is no tag: it has at most 128 letters, digits, `_`, `.` and `-`, and begins with none of the last two"
+                "`{shown}` is not a valid tag: use at most 128 letters, digits, `_`, `.` and `-`, not starting \
+                 with `.` or `-`"
             )));
         };
         return Ok(Route::Manifest { repository, target });
@@ -99,7 +100,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_parts_decide() {
+    fn paths_are_matched_from_the_end() {
         let digest = Digest::of(b"x");
         let a = || "a".to_owned();
         for (path, expected) in [
@@ -121,16 +122,16 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_address_is_refused_with_its_reason() {
+    fn invalid_paths_are_rejected_with_a_reason() {
         let long = format!("{}/tags/list", "a".repeat(256));
         for (path, reason) in [
-            ("a", "no such address"),
-            ("a/b/c", "no such address"),
-            ("A/tags/list", "`A` is no name"),
-            ("a/../b/tags/list", "is no name"),
+            ("a", "unknown path"),
+            ("a/b/c", "unknown path"),
+            ("A/tags/list", "`A` is not a valid repository name"),
+            ("a/../b/tags/list", "is not a valid repository name"),
             (&long, "255"),
-            ("a/manifests/.x", "is no tag"),
-            (&format!("a/manifests/sha512:{}", "0".repeat(128)), "digests of sha512 are not supported"),
+            ("a/manifests/.x", "is not a valid tag"),
+            (&format!("a/manifests/sha512:{}", "0".repeat(128)), "sha512 digests are not supported"),
             ("a/blobs/sha256:0", "is not a digest"),
         ] {
             assert!(route(path).unwrap_err().to_string().contains(reason), "{path}");

@@ -1,5 +1,5 @@
-//! Uploads of blobs: in one request or many, also after a broken connection. One request at a time writes to an upload, and a new
-//! one ends the former, whose client is usually gone.
+//! Blob uploads, monolithic or chunked, and resumable after a dropped connection. Only one request writes to an upload
+//! at a time. A new request cancels the previous one, whose client is usually gone.
 
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
@@ -23,17 +23,17 @@ use crate::refusal::Refusal;
 use crate::registry::{Inner, Parameters, lock};
 use crate::route;
 
-/// So many bytes are collected before they are written.
+/// Number of bytes buffered before each write.
 const BATCH: usize = 1 << 20;
-/// A client that sends nothing for so long has to continue in another request.
+/// Idle timeout for a request body. The client must then resume in a new request.
 const STALLED: Duration = Duration::from_secs(60);
 
-/// An upload that was written to since the start.
+/// An upload that has been written to since startup.
 #[derive(Default)]
 struct Session {
-    /// What hashed the present content, unless a request writes. `None`: the file has to be read.
+    /// Hash state of the data so far, locked while a request writes. `None` means that the file must be hashed again.
     known: Arc<tokio::sync::Mutex<Option<Hasher>>>,
-    /// Ends the request that writes.
+    /// Cancels the request that is currently writing.
     writer: CancellationToken,
 }
 
@@ -41,7 +41,7 @@ struct Session {
 #[derive(Default)]
 pub(crate) struct Sessions(Mutex<HashMap<String, Session>>);
 
-/// The right to write to an upload.
+/// Exclusive write access to an upload.
 struct Turn {
     known: OwnedMutexGuard<Option<Hasher>>,
     ended: CancellationToken,
@@ -66,10 +66,10 @@ impl Sessions {
     }
 }
 
-/// The state of an upload, as clients read it.
+/// The response that reports an upload's progress.
 fn progress(status: StatusCode, repository: &str, id: &str, bytes: u64) -> Response {
     let location = value(&format!("/v2/{repository}/blobs/uploads/{id}"));
-    // Empty uploads have no better form.
+    // The header format cannot express an empty upload, so that is `0-0` too.
     let range = value(&format!("0-{}", bytes.saturating_sub(1)));
     let name = HeaderName::from_static("docker-upload-uuid");
     (status, [(LOCATION, location), (RANGE, range), (name, value(id))]).into_response()
@@ -80,7 +80,7 @@ fn created(repository: &str, digest: &Digest) -> Response {
     (StatusCode::CREATED, described(digest), [(LOCATION, location)]).into_response()
 }
 
-/// Writes on a thread that may wait for the disk.
+/// Writes on a blocking thread.
 async fn write(mut upload: Upload, pieces: Vec<Bytes>) -> Result<Upload, Refusal> {
     let work = move || {
         for piece in &pieces {
@@ -91,7 +91,7 @@ async fn write(mut upload: Upload, pieces: Vec<Bytes>) -> Result<Upload, Refusal
     tokio::task::spawn_blocking(work).await?
 }
 
-/// Writes a body to an upload. What came before it broke off stays.
+/// Appends a body to an upload. Data received before an interruption is kept.
 async fn receive(
     mut upload: Upload,
     body: Body,
@@ -101,7 +101,7 @@ async fn receive(
     let (mut pieces, mut bytes) = (Vec::new(), 0);
     let problem = loop {
         let next = tokio::select! {
-            () = ended.cancelled() => break Some("another request continues this upload"),
+            () = ended.cancelled() => break Some("another request took over this upload"),
             next = tokio::time::timeout(STALLED, body.next()) => next,
         };
         match next {
@@ -110,8 +110,8 @@ async fn receive(
                 bytes += piece.len();
                 pieces.push(piece);
             }
-            Ok(Some(Err(_))) => break Some("the connection broke off"),
-            Err(_elapsed) => break Some("nothing came for a minute"),
+            Ok(Some(Err(_))) => break Some("the connection was interrupted"),
+            Err(_elapsed) => break Some("no data received for a minute"),
         }
         if bytes >= BATCH {
             upload = match write(upload, std::mem::take(&mut pieces)).await {
@@ -125,7 +125,7 @@ async fn receive(
 }
 
 impl Inner {
-    /// `POST`: starts an upload, takes a whole blob, or uses one that is here already.
+    /// `POST`: starts an upload, accepts a whole blob, or mounts an existing one.
     pub(crate) async fn start_upload(
         self: &Arc<Self>,
         parts: &Parts,
@@ -139,12 +139,12 @@ impl Inner {
             match self.find_blob(&digest).await? {
                 Some((Place::Here, _)) => {
                     let (inner, kept) = (Arc::clone(self), digest.clone());
-                    // Until the manifest comes.
+                    // Pin it until the manifest arrives.
                     tokio::task::spawn_blocking(move || inner.keep(&kept, BTreeSet::from([kept.clone()]))).await??;
                     return Ok(created(repository, &digest));
                 }
                 Some((Place::Elsewhere, _)) => return Ok(created(repository, &digest)),
-                // It may never come.
+                // An upstream blob may never be downloaded, so do not mount it.
                 Some((Place::Upstream(_), _)) | None => {}
             }
         }
@@ -154,18 +154,18 @@ impl Inner {
         let Some(digest) = digest else { return Ok(progress(StatusCode::ACCEPTED, repository, &id, 0)) };
         let done = self.take(parts, &id, Some(&digest), body).await;
         if done.is_err() {
-            // Nobody knows its address.
+            // The client was never given this upload's URL.
             self.remove_upload(&id).await;
         }
         done.map(|_| created(repository, &digest))
     }
 
-    /// `GET`: how much came.
+    /// `GET`: reports the upload's progress.
     pub(crate) fn upload_status(&self, repository: &str, id: &str) -> Result<Response, Refusal> {
         Ok(progress(StatusCode::NO_CONTENT, repository, id, self.uploads.bytes(id)?))
     }
 
-    /// `PATCH`: the next bytes.
+    /// `PATCH`: appends a chunk.
     pub(crate) async fn add_chunk(
         self: &Arc<Self>,
         parts: &Parts,
@@ -177,7 +177,7 @@ impl Inner {
         answer(taken, repository, id, |bytes| progress(StatusCode::ACCEPTED, repository, id, bytes))
     }
 
-    /// `PUT`: the last bytes, and the digest of the whole.
+    /// `PUT`: appends the last chunk and verifies the digest.
     pub(crate) async fn finish_upload(
         self: &Arc<Self>,
         parts: &Parts,
@@ -193,7 +193,7 @@ impl Inner {
         answer(taken, repository, id, |_| created(repository, &digest))
     }
 
-    /// `DELETE`: gives an upload up.
+    /// `DELETE`: cancels an upload.
     pub(crate) async fn cancel_upload(self: &Arc<Self>, id: &str) -> Result<Response, Refusal> {
         self.uploads.bytes(id)?;
         self.remove_upload(id).await;
@@ -202,13 +202,13 @@ impl Inner {
 
     async fn remove_upload(self: &Arc<Self>, id: &str) {
         let (inner, name) = (Arc::clone(self), id.to_owned());
-        // It may be finished, or removed by another request.
+        // It may already be finished, or removed by another request.
         let _ = tokio::task::spawn_blocking(move || inner.uploads.remove(&name)).await;
         self.sessions.forget(id);
     }
 
-    /// Takes the body of a request, and with `digest` finishes the blob. Goes on if the request is dropped, so that no byte is
-    /// lost. Answers how many bytes the upload has.
+    /// Appends the request body, and commits the blob if `digest` is given. Keeps running if the request is dropped, so
+    /// no data is lost. Returns the upload's size.
     async fn take(
         self: &Arc<Self>,
         parts: &Parts,
@@ -216,14 +216,14 @@ impl Inner {
         digest: Option<&Digest>,
         body: Body,
     ) -> Result<u64, Refusal> {
-        // An id of nothing gets no session.
+        // Do not create a session for an unknown id.
         self.uploads.bytes(id)?;
         let length = text(&parts.headers, CONTENT_LENGTH).and_then(|length| length.parse::<u64>().ok());
         let range = match text(&parts.headers, CONTENT_RANGE) {
-            // Sent with an empty body by some clients.
+            // Some clients send a range with an empty body.
             Some(_) if length == Some(0) => None,
             Some(range) => {
-                let unclear = || Refusal::UploadInvalid("`Content-Range` must be like 0-99".to_owned());
+                let unclear = || Refusal::UploadInvalid("`Content-Range` must have the form 0-99".to_owned());
                 Some(chunk(range).ok_or_else(unclear)?)
             }
             None => None,
@@ -232,7 +232,7 @@ impl Inner {
             && range.end - range.start != length
         {
             let stated = range.end - range.start;
-            let reason = format!("`Content-Range` has {stated} bytes, but the body has {length}");
+            let reason = format!("`Content-Range` specifies {stated} bytes, but the body has {length}");
             return Err(Refusal::SizeInvalid(reason));
         }
         let (inner, id, digest) = (Arc::clone(self), id.to_owned(), digest.cloned());
@@ -265,7 +265,7 @@ impl Inner {
         let upload = match upload {
             Ok(upload) => upload,
             Err(refusal) => {
-                // What is there would keep the disk full.
+                // Remove the partial upload, which would otherwise keep the disk full.
                 self.remove_upload(id).await;
                 drop(known);
                 return Err(refusal);
@@ -278,7 +278,7 @@ impl Inner {
         };
         let inner = Arc::clone(&self);
         let finish = move || {
-            // Nothing is kept under a digest that nobody proved to have.
+            // Pin the digest only if the uploaded data matches it.
             if upload.digest() == digest {
                 inner.keep(&digest, BTreeSet::from([digest.clone()]))?;
             }
@@ -292,7 +292,7 @@ impl Inner {
     }
 }
 
-/// A chunk out of order is refused with the state of the upload.
+/// An out-of-order chunk is rejected with the upload's current progress.
 fn answer(
     taken: Result<u64, Refusal>,
     repository: &str,

@@ -1,25 +1,25 @@
-//! Pure. Names of repositories that come from other registries.
+//! Pure. Names of repositories mirrored from upstream registries.
 //!
-//! In the catalogue they begin with the registry: `docker.io/library/nginx`. The colon of a port becomes `_`. Three requests lead
-//! there: one for that name, one with `ns=docker.io` as containerd sends it, and one for `library/nginx` as Docker asks mirrors of
-//! Docker Hub.
+//! In the catalogue they are prefixed with the registry: `docker.io/library/nginx`. The colon before a port becomes
+//! `_`. Three request forms map to this name: the name itself, `ns=docker.io` as sent by containerd, and
+//! `library/nginx` as sent by Docker to Docker Hub mirrors.
 
 use stack_oci::reference::{DEFAULT_REGISTRY, Reference};
 use stack_oci::{Digest, registry_name};
 
-/// A repository of another registry.
+/// A repository in an upstream registry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Source {
     registry: String,
     repository: String,
 }
 
-/// Where a repository is looked for.
+/// Where to look for a repository.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Places {
-    /// Its name in the catalogue, where it was pushed.
+    /// Its catalogue name, if it was pushed to this registry.
     pub(crate) own: Option<String>,
-    /// Where it comes from otherwise.
+    /// The upstream to fall back to.
     pub(crate) source: Option<Source>,
 }
 
@@ -39,24 +39,24 @@ impl Source {
         format!("{}/{}", component(&self.registry), self.repository)
     }
 
-    /// One of its tags.
+    /// A reference to one of its tags.
     pub(crate) fn tagged(&self, tag: &str) -> Option<Reference> {
         format!("{}/{}:{tag}", self.registry, self.repository).parse().ok()
     }
 
-    /// One of its manifests, or any content of it.
+    /// A reference to one of its manifests or blobs by digest.
     pub(crate) fn pinned(&self, digest: &Digest) -> Option<Reference> {
         format!("{}/{}@{digest}", self.registry, self.repository).parse().ok()
     }
 }
 
-/// Where to look for a repository of a request. `namespace` is its parameter `ns`.
+/// Where to look for a requested repository. `namespace` is the `ns` query parameter.
 pub(crate) fn places(repository: &str, namespace: Option<&str>, mirrored: &[String]) -> Places {
     let mut registries = mirrored.iter().map(|registry| registry_name(registry));
     if let Some(namespace) = namespace.map(registry_name).filter(|namespace| !namespace.is_empty()) {
         return match registries.find(|registry| *registry == namespace) {
             Some(registry) => Places { own: None, source: Some(Source::new(registry, repository)) },
-            // Never an image of the same name from elsewhere.
+            // Never serve an image with the same name from a different registry.
             None => Places { own: Some(format!("{}/{repository}", component(namespace))), source: None },
         };
     }
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_requests_lead_to_one_name() {
+    fn three_request_forms_map_to_one_name() {
         let mirrored = ["https://index.docker.io/v1/".to_owned(), "registry.example:5000".to_owned()];
         let name = |repository: &str, namespace: Option<&str>| {
             let Places { own, source } = places(repository, namespace, &mirrored);
@@ -99,7 +99,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_name_leads_to_itself(repository in "[a-z]{1,4}(/[a-z]{1,4}){0,2}", namespace in "(docker\\.io|a\\.b:1)") {
+        fn catalogue_names_map_to_themselves(repository in "[a-z]{1,4}(/[a-z]{1,4}){0,2}", namespace in "(docker\\.io|a\\.b:1)") {
             let mirrored = ["docker.io".to_owned(), "a.b:1".to_owned()];
             let source = places(&repository, Some(&namespace), &mirrored).source.unwrap();
             prop_assert_eq!(places(&source.name(), None, &mirrored).source, Some(source));

@@ -1,4 +1,4 @@
-//! Writes the cache of a build.
+//! Exports the cache of a build.
 
 use std::collections::BTreeSet;
 
@@ -10,17 +10,14 @@ use super::listing::{Listing, Steps};
 use super::{CachePlace, CacheTarget, Imported, LISTING};
 use crate::client::Client;
 
-/// Why a cache was not written.
 #[derive(Debug, thiserror::Error)]
-#[error("the cache cannot be written to {place}: {reason}")]
+#[error("cannot export the cache to {place}: {reason}")]
 pub struct CacheError {
-    /// Its place.
     pub place: String,
-    /// The reason, for people.
     pub reason: String,
 }
 
-/// The steps of a build, and what keeps their layers.
+/// A build's steps, and the guards that retain their layers.
 pub struct Written<'a> {
     pub images: &'a ImageStore,
     pub client: &'a dyn Client,
@@ -31,7 +28,7 @@ pub struct Written<'a> {
 }
 
 impl Written<'_> {
-    /// Writes a cache. Answers the digest and length of its manifest.
+    /// Exports a cache. Returns the digest and size of its manifest.
     pub async fn to(&self, target: &CacheTarget) -> Result<(Digest, u64), CacheError> {
         let wrong = |reason| CacheError { place: target.place.to_string(), reason };
         self.put(target).await.map_err(wrong)
@@ -41,7 +38,7 @@ impl Written<'_> {
         let told = |error: &dyn std::error::Error| stack_faults::full_text(error);
         let listing = Listing::new(self.steps, (!target.is_whole).then_some(&self.result));
         let mut lease = self.images.lease_layers(listing.layers());
-        // Steps of an imported cache can be without layers on this host.
+        // Steps from an imported cache may have no layers on this host.
         let is_away = |layer: &&StepLayer| self.images.blob_bytes(&layer.blob).is_none();
         let away: Vec<StepLayer> = listing.layers().iter().filter(is_away).cloned().collect();
         let _fetched = match away.is_empty() {

@@ -1,4 +1,4 @@
-//! Reads caches, and gets the layers of their steps.
+//! Imports caches and fetches the layers of their steps.
 
 use std::collections::BTreeSet;
 
@@ -12,9 +12,9 @@ use super::{CachePlace, LISTING};
 use crate::client::Client;
 use crate::error::BuildError;
 
-/// The most bytes of a listing.
+/// Maximum size of a listing.
 const LISTING_LIMIT: u64 = 16 << 20;
-/// The most images of an index whose inline caches are read.
+/// Maximum number of images in an index whose inline caches are read.
 const IMAGES: usize = 16;
 
 /// The caches that a build may read.
@@ -24,7 +24,7 @@ pub struct Imported {
 }
 
 impl Imported {
-    /// Adds a cache.
+    /// Imports a cache.
     pub async fn read(&mut self, images: &ImageStore, client: &dyn Client, place: &CachePlace) -> Result<(), String> {
         let listings = match place {
             CachePlace::Registry(reference) => of_registry(images, client, reference).await?,
@@ -38,7 +38,7 @@ impl Imported {
             }
         };
         if listings.is_empty() {
-            return Err("it has no cache; `--cache-to type=inline` puts it into an image".to_owned());
+            return Err("it has no cache; `--cache-to type=inline` embeds one in an image".to_owned());
         }
         for listing in listings {
             self.caches.push((place.clone(), listing.steps().map_err(|error| error.to_string())?));
@@ -46,13 +46,13 @@ impl Imported {
         Ok(())
     }
 
-    /// The result for a key. One with layers is preferred.
+    /// Finds the result for a key, preferring one that has layers.
     pub fn find(&self, key: &Digest) -> Option<&Known> {
         let all = || self.caches.iter().filter_map(|(_, steps)| steps.get(key));
         all().find(|known| known.layers.is_some()).or_else(|| all().next())
     }
 
-    /// Brings the result for a key to this host, under a pin. None if no cache has its layers.
+    /// Fetches and pins the result for a key. `None` if no cache has its layers.
     pub async fn bring(
         &self,
         images: &ImageStore,
@@ -62,7 +62,7 @@ impl Imported {
     ) -> Result<Option<Digest>, String> {
         let mut problem = None;
         for (place, steps) in &self.caches {
-            // Another cache can have another run of the step.
+            // Another cache may hold a different run of the same step.
             let known = steps.get(key).filter(|known| known.id == *id);
             let Some(Known { description, layers: Some(layers), .. }) = known else { continue };
             match bring(images, client, place, layers, (pin, description)).await {
@@ -73,7 +73,7 @@ impl Imported {
         problem.map_or(Ok(None), Err)
     }
 
-    /// Brings layers to this host without a step.
+    /// Fetches layers without recording a step.
     pub async fn fetch(
         &self,
         images: &ImageStore,
@@ -121,7 +121,7 @@ async fn bring(
     tokio::task::spawn_blocking(restore).await.map_err(|_| BuildError::Interrupted.to_string())?
 }
 
-/// Gets the archives of layers that this host lacks.
+/// Fetches the layer blobs that are missing locally.
 pub async fn fetch(
     images: &ImageStore,
     client: &dyn Client,
@@ -149,17 +149,17 @@ pub async fn fetch(
     }
 }
 
-/// A document of a client's directory.
+/// Reads a document from a cache directory on the client.
 pub async fn document(client: &dyn Client, store: &str, digest: &Digest, limit: u64) -> Result<Vec<u8>, String> {
     let mut text = Limited { text: Vec::new(), limit };
     client.read_content(store, digest, &mut text).await.map_err(|error| told(&error))?;
     if Digest::of(&text.text) != *digest {
-        return Err(format!("the document {digest} is damaged"));
+        return Err(format!("the document {digest} is corrupt"));
     }
     Ok(text.text)
 }
 
-/// A text with a limit.
+/// A size-limited buffer.
 struct Limited {
     text: Vec<u8>,
     limit: u64,
@@ -168,7 +168,7 @@ struct Limited {
 impl std::io::Write for Limited {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         if (self.text.len() + bytes.len()) as u64 > self.limit {
-            return Err(std::io::Error::other(format!("the document has more than {} bytes", self.limit)));
+            return Err(std::io::Error::other(format!("the document is larger than {} bytes", self.limit)));
         }
         self.text.extend_from_slice(bytes);
         Ok(bytes.len())
@@ -182,7 +182,7 @@ impl std::io::Write for Limited {
 fn manifest(digest: &Digest, text: &[u8]) -> Result<Manifest, String> {
     match parse_document(digest, text).map_err(|error| told(&error))? {
         Document::Manifest(manifest) => Ok(manifest),
-        Document::Index(_) => Err("another builder wrote it".to_owned()),
+        Document::Index(_) => Err("it was written by a different builder".to_owned()),
     }
 }
 
@@ -191,7 +191,7 @@ fn listing(media_type: &str, text: &[u8]) -> Result<Option<Listing>, String> {
     read.map_err(|error| error.to_string())
 }
 
-/// The listings of a name: one, or those of each image of an index. An image of this host can have one, too.
+/// The listings for a name: a single one, or one per image of an index. A local image may also have one.
 async fn of_registry(images: &ImageStore, client: &dyn Client, reference: &Reference) -> Result<Vec<Listing>, String> {
     let credentials = client.credentials(reference.registry()).await;
     let credentials = credentials.as_ref();

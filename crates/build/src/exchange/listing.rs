@@ -1,4 +1,4 @@
-//! Pure. The document of a cache that hosts exchange: results of steps by their keys, and the layers of these results.
+//! Pure. The listing of an exported cache: step results by key, and their layers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,9 +7,9 @@ use serde_json::Value;
 use stack_images::StepLayer;
 use stack_oci::Digest;
 
-/// The version of the document.
+/// The listing format version.
 const VERSION: u32 = 2;
-/// The member of an image's configuration with the cache of its steps.
+/// The image configuration field that holds an inline cache.
 pub const INLINE: &str = "stack.build.cache";
 
 /// The results of a build.
@@ -24,54 +24,50 @@ pub struct Listing {
 /// The result of a step.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Entry {
-    /// The key of the step in the cache.
+    /// The step's cache key.
     key: Digest,
-    /// The manifest of its image.
+    /// The manifest digest of its image.
     image: Digest,
-    /// Stands for it in the keys of later steps.
+    /// Represents this result in the keys of later steps.
     id: Digest,
-    /// The text for people.
+    /// Human-readable description.
     description: String,
-    /// The numbers of its layers, lowest first. None if the cache does not have them: then the result only leads to the keys of
-    /// later steps.
+    /// Indexes of its layers, bottom first. `None` if the cache does not include them, in which case the result only
+    /// serves to compute the keys of later steps.
     layers: Option<Vec<usize>>,
 }
 
 /// The result of a step, with its layers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
-    /// The manifest of its image.
+    /// The manifest digest of its image.
     pub image: Digest,
-    /// Stands for it in the keys of later steps.
+    /// Represents this result in the keys of later steps.
     pub id: Digest,
-    /// The text for people.
+    /// Human-readable description.
     pub description: String,
-    /// Its layers, lowest first, if they are available.
+    /// Its layers, bottom first, if available.
     pub layers: Option<Vec<StepLayer>>,
 }
 
-/// Results by the keys of their steps.
+/// Results by step key.
 pub type Steps = BTreeMap<Digest, Known>;
 
-/// Why a document is no listing.
 #[derive(Debug, thiserror::Error)]
 pub enum ListingError {
-    /// It has another form.
-    #[error("the cache is damaged: {0}")]
+    #[error("the cache is corrupt: {0}")]
     Form(#[from] serde_json::Error),
-    /// A newer release wrote it.
-    #[error("a newer release wrote the cache (version {0})")]
+    #[error("the cache was written by a newer release (version {0})")]
     Version(u32),
-    /// Its keys can name a wrong result.
-    #[error("an older release wrote the cache, so its steps run again; `--cache-to` replaces it")]
+    /// Its keys may map to incorrect results.
+    #[error("the cache was written by an older release, so its steps will run again; `--cache-to` replaces it")]
     Outdated,
-    /// A step has a layer that is not listed.
-    #[error("the cache is damaged: a step has an unknown layer")]
+    #[error("the cache is corrupt: a step references an unknown layer")]
     Layer,
 }
 
 impl Listing {
-    /// Lists steps. `wanted`: the layers that the cache gets, or all.
+    /// Builds a listing of `steps`. `wanted` selects the layers to include; `None` includes all.
     #[must_use]
     pub fn new(steps: &Steps, wanted: Option<&BTreeSet<Digest>>) -> Self {
         let mut layers: Vec<StepLayer> = Vec::new();
@@ -95,25 +91,25 @@ impl Listing {
         Self { version: VERSION, layers, steps }
     }
 
-    /// Reads the document.
+    /// Parses a listing.
     ///
     /// # Errors
-    /// If it is damaged, or a newer release wrote it.
+    /// Fails if it is corrupt or was written by a newer release.
     pub fn read(text: &[u8]) -> Result<Self, ListingError> {
         Self::of(serde_json::from_slice(text)?)
     }
 
-    /// Reads the listing in the configuration of an image. None if it has none.
+    /// Parses the inline listing in an image configuration. `None` if there is none.
     ///
     /// # Errors
-    /// As [`Self::read`].
+    /// See [`Self::read`].
     pub fn read_inline(configuration: &[u8]) -> Result<Option<Self>, ListingError> {
         let mut whole: Value = serde_json::from_slice(configuration)?;
         whole.get_mut(INLINE).map(|listing| Self::of(listing.take())).transpose()
     }
 
     fn of(value: Value) -> Result<Self, ListingError> {
-        // First, because the other members of a newer version can differ.
+        // Check the version first, because the other fields may differ in newer versions.
         let version = value.get("version").and_then(Value::as_u64).unwrap_or_default();
         let version = u32::try_from(version).unwrap_or(u32::MAX);
         if version > VERSION {
@@ -125,15 +121,14 @@ impl Listing {
         Ok(serde_json::from_value(value)?)
     }
 
-    /// All layers.
     pub fn layers(&self) -> &[StepLayer] {
         &self.layers
     }
 
-    /// The steps.
+    /// Converts the listing to steps.
     ///
     /// # Errors
-    /// If a step has a layer that is not listed.
+    /// Fails if a step references a layer that is not listed.
     pub fn steps(self) -> Result<Steps, ListingError> {
         let Self { layers, steps, .. } = self;
         let step = |entry: Entry| {
@@ -165,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_listing_keeps_steps_and_each_layer_once() {
+    fn listing_keeps_steps_and_deduplicates_layers() {
         let steps: Steps = [step("build", &["base", "tools"]), step("result", &["base", "copied"])].into();
         let whole = Listing::new(&steps, None);
         assert_eq!(whole.layers().len(), 3);
@@ -186,11 +181,11 @@ mod tests {
     }
 
     #[test]
-    fn damaged_listings_are_refused() {
+    fn corrupt_listings_are_rejected() {
         let entry = r#"{"key":"KEY","image":"KEY","id":"KEY","description":"","layers":[3]}"#;
         let entry = entry.replace("KEY", Digest::of(b"").as_str());
         for (text, part) in [
-            ("{}".to_owned(), "damaged"),
+            ("{}".to_owned(), "corrupt"),
             (r#"{"version":3,"other":1}"#.to_owned(), "newer release"),
             (r#"{"version":1,"layers":[],"steps":[]}"#.to_owned(), "older release"),
             (format!(r#"{{"version":2,"layers":[],"steps":[{entry}]}}"#), "unknown layer"),

@@ -1,7 +1,8 @@
-//! Caches that hosts exchange: `--cache-from` and `--cache-to`.
+//! Remote caches: `--cache-from` and `--cache-to`.
 //!
-//! A cache is a manifest with all layers, and a listing (`listing`) as its configuration. Images with an inline cache have the listing
-//! in their own configuration. A build reads the listings of the caches that it names first. Layers come when a step needs them.
+//! A cache is a manifest with all layers, whose configuration is a listing (`listing`). An image with an inline cache
+//! has the listing in its own configuration. A build reads the listings up front and fetches layers lazily, when a step
+//! needs them.
 
 mod export;
 mod import;
@@ -18,16 +19,16 @@ pub use options::{AskedTarget, CacheOption, CacheOptions};
 /// The media type of a listing.
 const LISTING: &str = "application/vnd.stack.build-cache.v1+json";
 
-/// The place of a cache.
+/// The location of a cache.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CachePlace {
-    /// A repository of a registry.
+    /// A repository in a registry.
     Registry(Reference),
-    /// A directory of the client.
+    /// A directory on the client.
     Client {
-        /// Its name for the client.
+        /// The client's name for the directory.
         store: String,
-        /// The manifest of a cache to read.
+        /// The manifest to import.
         digest: Option<Digest>,
     },
 }
@@ -41,11 +42,10 @@ impl std::fmt::Display for CachePlace {
     }
 }
 
-/// A cache to write.
+/// A cache to export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CacheTarget {
-    /// Its place.
     pub place: CachePlace,
-    /// Whether it gets the layers of all steps, and not only those of the image.
+    /// Whether to export the layers of all steps instead of only those of the final image.
     pub is_whole: bool,
 }

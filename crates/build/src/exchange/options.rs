@@ -1,4 +1,4 @@
-//! Pure. The options `--cache-from` and `--cache-to`, as clients and stack files write them.
+//! Pure. Parses the `--cache-from` and `--cache-to` options of clients and stack files.
 
 use std::collections::HashMap;
 
@@ -7,39 +7,38 @@ use stack_oci::Reference;
 use super::{CachePlace, CacheTarget};
 use crate::Caches;
 
-/// One of these options.
+/// A single `--cache-from` or `--cache-to` value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CacheOption {
     /// `registry`, `local`, `inline`, …
     pub kind: String,
-    /// The others, by name.
+    /// The remaining attributes, by name.
     pub attributes: HashMap<String, String>,
 }
 
-/// A cache to write.
+/// A cache to export.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AskedTarget {
-    /// The cache.
     pub target: CacheTarget,
-    /// Whether the build succeeds without it.
+    /// Whether the build succeeds even if the export fails.
     pub is_optional: bool,
 }
 
-/// The caches that a client names.
+/// The caches requested by a client.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CacheOptions {
-    /// Those to read.
+    /// Caches to import.
     pub from: Vec<CachePlace>,
-    /// Those to write.
+    /// Caches to export.
     pub to: Vec<AskedTarget>,
-    /// Whether the image gets the cache of its steps.
+    /// Whether to embed an inline cache in the image.
     pub inline: bool,
-    /// Warnings about options without an effect.
+    /// Warnings about ignored options.
     pub unused: Vec<String>,
 }
 
 impl CacheOption {
-    /// Reads `type=registry,ref=NAME`, or the name of an image.
+    /// Parses `type=registry,ref=NAME` or a plain image name.
     #[must_use]
     pub fn parse(text: &str) -> Self {
         if !text.contains('=') {
@@ -57,7 +56,7 @@ impl CacheOption {
 
     fn registry(&self) -> Result<CachePlace, String> {
         let name = self.get("ref");
-        let wrong = |error| format!("the cache `ref={name}` has no name of an image: {error}");
+        let wrong = |error| format!("the cache `ref={name}` is not a valid image name: {error}");
         name.parse::<Reference>().map(CachePlace::Registry).map_err(wrong)
     }
 }
@@ -67,10 +66,10 @@ fn unknown_type(flag: &str, kind: &str) -> String {
 }
 
 impl CacheOptions {
-    /// Reads the options of a build.
+    /// Parses the cache options of a build.
     ///
     /// # Errors
-    /// If one is wrong. The text is for people.
+    /// Returns a user-facing message if an option is invalid.
     pub fn read(
         from: impl IntoIterator<Item = CacheOption>,
         to: impl IntoIterator<Item = CacheOption>,
@@ -102,11 +101,12 @@ impl CacheOptions {
             let is_whole = match option.get("mode") {
                 "" | "min" => false,
                 "max" => true,
-                other => return Err(format!("the cache has `mode={other}`: expected min or max")),
+                other => return Err(format!("invalid cache `mode={other}`: expected min or max")),
             };
             if !matches!(option.get("compression"), "" | "gzip") || !option.get("compression-level").is_empty() {
-                all.unused
-                    .push("the compression of `--cache-to` has no effect: layers are written as they are".to_owned());
+                all.unused.push(
+                    "the compression option of `--cache-to` has no effect: layers are exported unchanged".to_owned(),
+                );
             }
             let is_optional = matches!(option.get("ignore-error"), "true" | "1");
             all.to.push(AskedTarget { target: CacheTarget { place, is_whole }, is_optional });
@@ -114,7 +114,7 @@ impl CacheOptions {
         Ok(all)
     }
 
-    /// The part for the builder.
+    /// The settings that the builder needs.
     #[must_use]
     pub fn caches(&self) -> Caches {
         Caches { from: self.from.clone(), inline: self.inline, is_written: !self.to.is_empty(), is_exclusive: false }
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn options_name_places() {
+    fn options_select_cache_locations() {
         let to = ["type=inline", "type=local,dest=/cache,mode=max,ignore-error=true"];
         let all = read(&["example.org/app:cache", "type=gha"], &to).unwrap();
         assert_eq!(all.from, [CachePlace::Registry("example.org/app:cache".parse().unwrap())]);
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_options_are_named() {
+    fn invalid_options_are_reported() {
         for (to, part) in [("type=registry,ref=A B", "A B"), ("type=local,dest=x,mode=some", "min or max")] {
             let error = read(&[], &[to]).unwrap_err();
             assert!(error.contains(part), "{error}");

@@ -1,31 +1,31 @@
-//! Pure. Addresses of repositories.
+//! Pure. Git repository URLs.
 
 /// A repository on an SSH server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SshAddress {
     pub user: String,
-    /// A name or an IP address, without brackets.
+    /// A host name or IP address, without brackets.
     pub host: String,
     pub port: u16,
-    /// Relative to the home directory of the user, if it does not begin with `/`.
+    /// Relative to the user's home directory unless it starts with `/`.
     pub path: String,
 }
 
-/// The user of addresses without one.
+/// The default user.
 const USER: &str = "git";
 const PORT: u16 = 22;
 
-/// Whether an address is `USER@HOST:PATH`.
+/// Whether an address has the scp-like form `USER@HOST:PATH`.
 fn is_short(remote: &str) -> bool {
     !remote.contains("://")
 }
 
-/// Reads `ssh://USER@HOST:PORT/PATH` and `USER@HOST:PATH`.
+/// Parses `ssh://USER@HOST:PORT/PATH` and `USER@HOST:PATH`.
 pub fn ssh(remote: &str) -> Option<SshAddress> {
     let (server, path) = match remote.strip_prefix("ssh://") {
         Some(rest) => rest.split_at(rest.find('/')?),
         None if is_short(remote) => {
-            // An IPv6 address has colons of its own.
+            // Skip the colons inside an IPv6 address.
             let start = remote.find("@[").and_then(|at| Some(at + remote.get(at..)?.find(']')?)).unwrap_or_default();
             let colon = start + remote.get(start..)?.find(':')?;
             (remote.get(..colon)?, remote.get(colon + 1..)?)
@@ -42,7 +42,7 @@ pub fn ssh(remote: &str) -> Option<SshAddress> {
         None => server.split_once(':').map_or((server, None), |(host, port)| (host, Some(port))),
     };
     let port = port.filter(|port| !port.is_empty()).map_or(Some(PORT), |port| port.parse().ok())?;
-    // `/~user/path` is in the home directory of another user.
+    // `/~user/path` is relative to another user's home directory.
     let path = path.strip_prefix('/').filter(|path| path.starts_with('~')).unwrap_or(path);
     let is_plain = |text: &str| !text.is_empty() && !text.starts_with('-') && !text.contains(char::is_control);
     ([user, host, path].into_iter().all(is_plain) && path != "/").then(|| SshAddress {
@@ -54,19 +54,19 @@ pub fn ssh(remote: &str) -> Option<SshAddress> {
 }
 
 impl SshAddress {
-    /// The name of the server in lists of known hosts.
+    /// The server name as it appears in known_hosts files.
     pub fn server(&self) -> String {
         if self.port == PORT { self.host.clone() } else { format!("[{}]:{}", self.host, self.port) }
     }
 
-    /// The command that sends the repository, for any shell.
+    /// The `git-upload-pack` command, quoted for any shell.
     pub fn command(&self) -> String {
         let quoted = self.path.replace('\'', "'\\''").replace('!', "'\\!'");
         format!("git-upload-pack '{quoted}'")
     }
 }
 
-/// An address without passwords, which images must not have. Users of SSH stay.
+/// Strips credentials from a URL, since they must not end up in images. SSH user names are kept.
 pub fn public(remote: &str) -> String {
     let Some((scheme, rest)) = remote.split_once("://") else { return remote.to_owned() };
     let (server, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
@@ -84,7 +84,7 @@ pub fn is_same_server(one: &str, other: &str) -> bool {
     server(one) == server(other)
 }
 
-/// The address of a repository within another one.
+/// Resolves a submodule URL against its parent repository's URL.
 pub fn absolute(of: &str, url: &str) -> String {
     if !url.starts_with("./") && !url.starts_with("../") {
         return url.to_owned();
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn servers_are_read() {
+    fn ssh_addresses_are_parsed() {
         for (remote, expected) in [
             ("git@host:group/a.git", Some(("git", "host", 22, "group/a.git"))),
             ("me@HOST:/srv/a", Some(("me", "host", 22, "/srv/a"))),
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn repositories_within_others_have_addresses() {
+    fn submodule_urls_are_resolved() {
         for (of, url, expected) in [
             ("https://x/y/z.git", "../a.git", "https://x/y/a.git"),
             ("https://x/y/z.git/", "./a.git", "https://x/y/z.git/a.git"),

@@ -1,5 +1,5 @@
-//! The directory `.git` of a shallow clone: one commit with its tag, an index, and the address of the repository. The same commit
-//! gives the same files, whatever the server sends, because they decide about the cache.
+//! Writes the `.git` directory of a shallow clone: one commit with its tag, an index, and the remote URL. The output is
+//! deterministic for a commit regardless of how the server packs it, because it affects the cache key.
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, BufWriter, Write};
@@ -13,22 +13,22 @@ use sha1::{Digest as _, Sha1};
 
 use super::pack::{Id, Kind, Pack};
 
-/// A file, link or repository of the commit.
+/// A file, symlink or submodule in the commit.
 pub struct Tracked {
     pub path: PathBuf,
-    /// As in directories of Git.
+    /// The mode as stored in Git trees.
     pub mode: u32,
     pub id: Id,
 }
 
-/// A commit and its names.
+/// A commit and its refs.
 pub struct Head<'a> {
     pub commit: &'a Id,
-    /// Whether it has an earlier one, which is not here.
+    /// Whether the commit has a parent that was not fetched.
     pub is_shallow: bool,
-    /// The name of the branch or tag, and the hash that it has.
+    /// The branch or tag name and the hash it points to.
     pub reference: Option<(&'a str, &'a Id)>,
-    /// The address of the repository, without a password.
+    /// The remote URL, without a password.
     pub remote: &'a str,
 }
 
@@ -36,7 +36,7 @@ pub fn hexadecimal(id: &Id) -> String {
     id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// Writes to a file, and hashes it.
+/// A file writer that also hashes the data.
 struct Hashed {
     file: BufWriter<File>,
     hasher: Sha1,
@@ -54,7 +54,7 @@ impl Hashed {
         self.file.write_all(bytes)
     }
 
-    /// Ends the file with the hash of everything before.
+    /// Appends the checksum of everything written.
     fn finish(mut self) -> io::Result<Id> {
         let hash: Id = self.hasher.finalize().into();
         self.file.write_all(&hash)?;
@@ -63,7 +63,7 @@ impl Hashed {
     }
 }
 
-/// Writes the directory to a new place.
+/// Writes the `.git` directory to a new path.
 pub fn write(pack: &mut Pack, place: &Path, head: &Head<'_>, mut tracked: Vec<Tracked>) -> io::Result<()> {
     for directory in ["", "refs", "objects", "objects/pack"] {
         DirBuilder::new().mode(0o755).create(place.join(directory))?;
@@ -89,7 +89,7 @@ pub fn write(pack: &mut Pack, place: &Path, head: &Head<'_>, mut tracked: Vec<Tr
     objects(pack, &place.join("objects/pack"))
 }
 
-/// Writes the list of files (`gitformat-index`, version 2). Their times are zero, so git compares the content once.
+/// Writes the index (`gitformat-index`, version 2). Timestamps are zero, so git compares the file contents once.
 fn index(path: &Path, tracked: &[Tracked]) -> io::Result<()> {
     let mut file = Hashed::new(path)?;
     file.put(b"DIRC\0\0\0\x02")?;
@@ -102,7 +102,7 @@ fn index(path: &Path, tracked: &[Tracked]) -> io::Result<()> {
         entry.extend(id);
         entry.extend(u16::try_from(name.len()).unwrap_or(u16::MAX).min(0xFFF).to_be_bytes());
         entry.extend(name);
-        // One to eight zeros.
+        // Pad with one to eight NUL bytes.
         entry.resize((entry.len() / 8 + 1) * 8, 0);
         file.put(&entry)?;
     }
@@ -113,7 +113,7 @@ fn length(count: usize) -> io::Result<u32> {
     u32::try_from(count).map_err(io::Error::other)
 }
 
-/// Writes all objects, and where they are (`gitformat-pack`, version 2).
+/// Writes a packfile with all objects, and its index (`gitformat-pack`, version 2).
 fn objects(pack: &mut Pack, directory: &Path) -> io::Result<()> {
     let ids = pack.ids();
     let new = directory.join("new");
@@ -143,7 +143,7 @@ fn objects(pack: &mut Pack, directory: &Path) -> io::Result<()> {
     }
     ids.iter().try_for_each(|id| file.put(id))?;
     places.iter().try_for_each(|(_, checksum)| file.put(&checksum.to_be_bytes()))?;
-    // Positions from 2 GiB are in a table of their own.
+    // Offsets of 2 GiB and above go in a separate table.
     let mut large = Vec::new();
     for (at, _) in &places {
         let small = u32::try_from(*at).ok().filter(|at| at >> 31 == 0);
@@ -161,7 +161,7 @@ fn objects(pack: &mut Pack, directory: &Path) -> io::Result<()> {
     file.finish().map(drop)
 }
 
-/// The kind and size of an object: 4 bits of the size, then 7 in each byte.
+/// Encodes an object's type and size: 4 bits of the size in the first byte, then 7 per byte.
 fn header(kind: Kind, mut size: usize) -> Vec<u8> {
     let kind = match kind {
         Kind::Commit => 1,

@@ -10,12 +10,12 @@ use super::directory::{self, Head, Tracked, hexadecimal};
 use super::pack::{Id, Kind, Pack};
 use super::wire::Name;
 
-/// The mode of a repository within another one.
+/// The tree mode of a submodule.
 const LINK: u32 = 0o160_000;
-/// The most directories above each other.
+/// Maximum directory depth.
 const MOST_DEEP: usize = 256;
 
-/// A repository within another one.
+/// A submodule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Module {
     /// Its directory.
@@ -26,12 +26,12 @@ pub struct Module {
     pub commit: String,
 }
 
-/// The files of a commit that are written.
+/// Selects what to check out.
 pub struct Wanted {
     pub name: Name,
-    /// Only this directory.
+    /// Check out only this subdirectory.
     pub directory: Option<String>,
-    /// With the directory `.git`, which has this address of the repository.
+    /// If set, also write a `.git` directory with this remote URL.
     pub remote: Option<String>,
 }
 
@@ -40,7 +40,7 @@ fn damaged(problem: impl Into<String>) -> io::Error {
 }
 
 fn id(text: &str) -> io::Result<Id> {
-    let wrong = || damaged(format!("`{text}` is no hash"));
+    let wrong = || damaged(format!("`{text}` is not a valid hash"));
     let mut id = Id::default();
     if text.len() != 40 || !text.is_ascii() {
         return Err(wrong());
@@ -57,11 +57,11 @@ struct Entry {
     id: Id,
 }
 
-/// The entries of a directory.
+/// The entries of a tree.
 fn entries(pack: &mut Pack, tree: &Id) -> io::Result<Vec<Entry>> {
     let object = pack.get(tree)?;
     if object.kind != Kind::Tree {
-        return Err(damaged("a directory is none"));
+        return Err(damaged("expected a tree object"));
     }
     let (mut rest, mut all) = (object.content.as_slice(), Vec::new());
     while !rest.is_empty() {
@@ -75,11 +75,11 @@ fn entries(pack: &mut Pack, tree: &Id) -> io::Result<Vec<Entry>> {
             let mode = u32::from_str_radix(std::str::from_utf8(mode).ok()?, 8).ok()?;
             Some((Entry { mode, name: name.to_vec(), id: *id }, after))
         };
-        let (entry, after) = entry().ok_or_else(|| damaged("a directory is malformed"))?;
+        let (entry, after) = entry().ok_or_else(|| damaged("malformed tree object"))?;
         let is_special =
             matches!(entry.name.as_slice(), b"" | b"." | b"..") || entry.name.eq_ignore_ascii_case(b".git");
         if is_special || entry.name.contains(&b'/') {
-            return Err(damaged(format!("the name `{}` is not possible", String::from_utf8_lossy(&entry.name))));
+            return Err(damaged(format!("invalid file name `{}`", String::from_utf8_lossy(&entry.name))));
         }
         all.push(entry);
         rest = after;
@@ -87,7 +87,7 @@ fn entries(pack: &mut Pack, tree: &Id) -> io::Result<Vec<Entry>> {
     Ok(all)
 }
 
-/// Writes the files of a commit, or of a directory in it, to an empty directory. Returns the repositories within it.
+/// Checks out a commit, or one of its subdirectories, into an empty directory. Returns its submodules.
 pub fn write(pack: &mut Pack, wanted: &Wanted, to: &Path) -> io::Result<Vec<Module>> {
     let mut commit = id(&wanted.name.commit)?;
     let mut object = pack.get(&commit)?;
@@ -96,12 +96,12 @@ pub fn write(pack: &mut Pack, wanted: &Wanted, to: &Path) -> io::Result<Vec<Modu
         std::str::from_utf8(first).ok().and_then(|line| line.strip_prefix(name)).map(|line| line.trim().to_owned())
     };
     while object.kind == Kind::Tag {
-        let next = header(&object.content, "object ").ok_or_else(|| damaged("a tag is malformed"))?;
+        let next = header(&object.content, "object ").ok_or_else(|| damaged("malformed tag object"))?;
         commit = id(&next)?;
         object = pack.get(&commit)?;
     }
     let tree = header(&object.content, "tree ").filter(|_| object.kind == Kind::Commit);
-    let root = id(&tree.ok_or_else(|| damaged("it is no commit"))?)?;
+    let root = id(&tree.ok_or_else(|| damaged("the object is not a commit"))?)?;
     let mut tree = root;
     let mut above = PathBuf::new();
     for name in wanted.directory.as_deref().unwrap_or_default().split('/').filter(|name| !matches!(*name, "" | ".")) {
@@ -114,7 +114,7 @@ pub fn write(pack: &mut Pack, wanted: &Wanted, to: &Path) -> io::Result<Vec<Modu
     put(pack, &tree, to, Path::new(""), &mut tracked, 0)?;
     let is_link = |one: &&Tracked| one.mode == LINK;
     let links: Vec<_> = tracked.iter().filter(is_link).map(|one| (one.path.clone(), hexadecimal(&one.id))).collect();
-    // A part of the files is no clone.
+    // A subdirectory checkout gets no `.git` directory.
     if let Some(remote) = wanted.remote.as_deref().filter(|_| above.as_os_str().is_empty()) {
         let Name { name, hash, .. } = &wanted.name;
         let hash = id(hash)?;
@@ -132,14 +132,14 @@ pub fn write(pack: &mut Pack, wanted: &Wanted, to: &Path) -> io::Result<Vec<Modu
     let list = list.map(|object| String::from_utf8_lossy(&object.content).into_owned()).unwrap_or_default();
     let urls = urls(&list);
     let module = |(path, commit): (PathBuf, String)| {
-        // Without a URL it stays an empty directory, as with git.
+        // As with git, a submodule without a URL stays an empty directory.
         let url = urls.iter().find(|(of, _)| Path::new(of) == above.join(&path))?.1.clone();
         Some(Module { path, url, commit })
     };
     Ok(links.into_iter().filter_map(module).collect())
 }
 
-/// Every name must be new, so no link leads files elsewhere.
+/// Every name is created exclusively, so a symlink cannot redirect later files.
 fn put(
     pack: &mut Pack,
     tree: &Id,
@@ -149,7 +149,7 @@ fn put(
     depth: usize,
 ) -> io::Result<()> {
     if depth > MOST_DEEP {
-        return Err(damaged("too many directories are above each other"));
+        return Err(damaged("directories are nested too deeply"));
     }
     for Entry { mode, name, id } in entries(pack, tree)? {
         let path = path.join(std::ffi::OsStr::from_bytes(&name));
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repositories_within_others_are_found() {
+    fn submodules_are_found() {
         let text = "[submodule \"a\"]\n\tpath = lib/a\n\turl = ../a.git\n[submodule \"b\"]\n\turl = \"https://b/b.git\"\n\tpath = b\n";
         let expected = [("lib/a", "../a.git"), ("b", "https://b/b.git")];
         assert_eq!(urls(text), expected.map(|(path, url)| (path.to_owned(), url.to_owned())));

@@ -1,4 +1,4 @@
-//! Repositories on servers for HTTP.
+//! Git over HTTP.
 
 use std::io::Write;
 
@@ -8,10 +8,10 @@ use stack_images::registry::{Ask, FetchError};
 use super::GitError;
 use super::wire;
 
-/// A repository.
+/// A repository on an HTTP server.
 pub struct HttpServer<'a> {
     images: &'a ImageStore,
-    /// Where commands go.
+    /// The URL that commands are sent to.
     address: String,
     headers: Vec<(&'static str, String)>,
 }
@@ -39,7 +39,7 @@ impl<'a> HttpServer<'a> {
     }
 }
 
-/// The header for a token, as servers of Git repositories take it.
+/// The Authorization header for a token, in the form that Git servers expect.
 fn authorization(token: &str) -> String {
     use base64::Engine as _;
     format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(format!("x-access-token:{}", token.trim())))

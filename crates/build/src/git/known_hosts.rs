@@ -1,10 +1,10 @@
-//! Pure. Keys of SSH servers in `/etc/ssh/ssh_known_hosts`, as `sshd(8)` describes the file.
+//! Pure. Checks SSH host keys against `/etc/ssh/ssh_known_hosts`, as described in `sshd(8)`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ring::hmac::{HMAC_SHA1_FOR_LEGACY_USE_ONLY, Key, verify};
 
-/// The relation of a server's key to the list.
+/// The result of checking a host key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
     /// The list has this key for the server.
@@ -17,7 +17,7 @@ pub enum Verdict {
     Revoked,
 }
 
-/// Looks for a server: `host`, or `[host]:port`. `key`: in base64.
+/// Checks the base64 `key` of a server, given as `host` or `[host]:port`.
 pub fn look(list: &str, server: &str, key: &str) -> Verdict {
     let mut verdict = Verdict::New;
     for line in list.lines().filter(|line| !line.starts_with('#')) {
@@ -31,7 +31,7 @@ pub fn look(list: &str, server: &str, key: &str) -> Verdict {
             (None, true) if verdict != Verdict::Revoked => verdict = Verdict::Known,
             (None, false) if verdict == Verdict::New => verdict = Verdict::Other,
             (Some("@revoked"), true) => verdict = Verdict::Revoked,
-            // Certificates of servers are not asked for.
+            // Host certificates are never requested.
             _ => {}
         }
     }
@@ -58,9 +58,9 @@ fn is_named(names: &str, server: &str) -> bool {
     is_found
 }
 
-/// Whether a name fits a pattern with `*` and `?`.
+/// Whether a name matches a pattern with `*` and `?`.
 fn fits(mut pattern: &[u8], mut name: &[u8]) -> bool {
-    // Where the last `*` can take one more byte.
+    // Backtracking point: where the last `*` can consume one more byte.
     let mut again = None;
     loop {
         match (pattern, name) {
@@ -81,7 +81,7 @@ fn fits(mut pattern: &[u8], mut name: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    /// `ssh-keygen -H` made the hashed name, of `example.com`.
+    /// The hashed name is `example.com`, generated with `ssh-keygen -H`.
     const LIST: &str = "# a comment\n\
         one,two ssh-ed25519 AAAA words\n\
         one ssh-rsa BBBB\n\

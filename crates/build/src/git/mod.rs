@@ -1,7 +1,7 @@
-//! Files of Git repositories, for `ADD` and as build contexts. Only the files of one commit are fetched.
+//! Fetches Git repositories for `ADD` and for build contexts. Only a single commit is fetched.
 //!
-//! `http` and `ssh` are the servers, `wire` has the messages, `pack` the objects, `files` writes them to a directory, and `directory`
-//! the directory `.git`.
+//! `http` and `ssh` are the transports, `wire` is the protocol, `pack` reads objects, `files` checks them out, and
+//! `directory` writes the `.git` directory.
 
 mod address;
 mod directory;
@@ -30,57 +30,49 @@ use self::wire::{Name, WireError};
 use crate::client::Client;
 use crate::error::BuildError;
 
-/// The most repositories within each other.
+/// Maximum nesting depth of submodules.
 const MOST_NESTED: usize = 8;
 
-/// Why there are no files.
 #[derive(Debug, thiserror::Error)]
 pub enum GitError {
-    /// It is no address of a repository.
     #[error(
-        "`{0}` is no address of a repository: expected `https://HOST/PATH.git`, `ssh://USER@HOST:PORT/PATH` or `USER@HOST:PATH`"
+        "`{0}` is not a repository URL: expected `https://HOST/PATH.git`, `ssh://USER@HOST:PORT/PATH` or \
+         `USER@HOST:PATH`"
     )]
     Address(String),
-    /// An SSH server cannot be used.
+    /// The SSH transport failed.
     #[error(transparent)]
     Ssh(#[from] SshError),
-    /// The client of the build fails.
+    /// The build client failed.
     #[error(transparent)]
     Client(#[from] BuildError),
-    /// The server refuses, or cannot be reached.
     #[error("cannot reach the repository")]
     Fetch(#[from] FetchError),
-    /// The server sends something wrong.
+    /// The server violated the protocol.
     #[error(transparent)]
     Wire(#[from] WireError),
-    /// There is no such branch, tag or commit.
-    #[error("the repository has no branch or tag `{0}`; a commit needs its whole hash of 40 digits")]
+    #[error("the repository has no branch or tag `{0}`; a commit must be given as its full 40-digit hash")]
     Reference(String),
-    /// The repository has no commit yet.
     #[error("the repository is empty")]
     Empty,
-    /// The reference is another commit than expected.
-    #[error("the commit is {actual} and not {expected}")]
+    #[error("the commit is {actual}, expected {expected}")]
     Checksum {
-        /// What it is.
         actual: String,
-        /// How it should begin.
+        /// The expected hash prefix.
         expected: String,
     },
-    /// The files are damaged, or cannot be written.
-    #[error("cannot get the files of the repository")]
+    #[error("cannot check out the repository")]
     Files(#[from] std::io::Error),
-    /// Repositories are in each other.
-    #[error("more than {MOST_NESTED} repositories are within each other")]
+    #[error("submodules are nested more than {MOST_NESTED} levels deep")]
     Nested,
 }
 
-/// The parts of a build that repositories need.
+/// The parts of a build that are needed to access repositories.
 pub struct Access<'a> {
     images: &'a ImageStore,
-    /// Has the SSH agent and the secret `GIT_AUTH_TOKEN`.
+    /// Provides the SSH agent and the `GIT_AUTH_TOKEN` secret.
     client: Option<&'a dyn Client>,
-    /// The list of SSH servers with their keys.
+    /// Path of the SSH known_hosts file.
     known_hosts: &'a Path,
     notes: Mutex<Vec<String>>,
 }
@@ -97,14 +89,14 @@ impl<'a> Access<'a> {
         }
     }
 
-    /// Lines for the user, also after a failure.
+    /// Messages for the user. Also available after a failure.
     pub fn notes(self) -> String {
         let notes = self.notes.into_inner().unwrap_or_else(PoisonError::into_inner);
         notes.into_iter().map(|note| note + "\n").collect()
     }
 }
 
-/// A server that has a repository.
+/// A connection to a repository's server.
 enum Server<'a> {
     Http(HttpServer<'a>),
     Ssh(Box<SshServer>),
@@ -138,13 +130,13 @@ impl<'a> Server<'a> {
     }
 }
 
-/// The secret for a server, and the address of a repository there.
+/// An auth token and the repository URL it was given for.
 struct Token<'a> {
     secret: Option<String>,
     remote: &'a str,
 }
 
-/// Writes the files of a repository to an empty directory.
+/// Checks out a repository into an empty directory.
 pub async fn fetch(access: &Access<'_>, source: &GitSource, to: &Path) -> Result<(), GitError> {
     let secret = match access.client {
         Some(client) if stack_dockerfile::is_url(&source.remote) => client.secret("GIT_AUTH_TOKEN").await?,
@@ -165,7 +157,7 @@ fn one<'a>(
         if depth > MOST_NESTED {
             return Err(GitError::Nested);
         }
-        // Repositories within this one can be on servers of other people.
+        // Submodules may be on third-party servers, which must not get the token.
         let secret = token.secret.as_deref().filter(|_| is_same_server(token.remote, &source.remote));
         let modules = commit(access, source, secret, to).await?;
         if source.submodules {
@@ -184,7 +176,7 @@ fn one<'a>(
     })
 }
 
-/// Fetches one commit, and writes its files. Returns the repositories within it.
+/// Fetches and checks out one commit. Returns its submodules.
 async fn commit(
     access: &Access<'_>,
     source: &GitSource,
@@ -199,9 +191,9 @@ async fn commit(
     if let Some(expected) = source.checksum.as_ref().filter(|expected| !commit.starts_with(&expected.to_lowercase())) {
         return Err(GitError::Checksum { actual: commit.clone(), expected: expected.clone() });
     }
-    // An annotated tag belongs to a clone.
+    // A clone includes the annotated tag object.
     let object = if source.keep_git_directory { hash } else { commit };
-    // Beside the files, on the same disk.
+    // Put the pack next to the files, on the same file system.
     let place = to.parent().unwrap_or(to);
     let mut sent = tempfile::NamedTempFile::new_in(place)?;
     server.fetch(object, &mut sent).await?;

@@ -1,4 +1,4 @@
-//! Objects of a pack: the format of Git's documentation, `gitformat-pack`.
+//! Reads Git packfiles, as documented in `gitformat-pack`.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -9,17 +9,16 @@ use std::sync::Arc;
 use flate2::bufread::ZlibDecoder;
 use sha1::{Digest as _, Sha1};
 
-/// The most bytes of one object. Each is in memory while it is written.
+/// Maximum object size. Each object is held in memory while it is written.
 const MOST_BYTES: usize = 1 << 30;
-/// The bytes of objects that are kept for others that are stored as changes of them.
+/// Size of the delta base cache.
 const CACHE_BYTES: usize = 256 << 20;
-/// The most changes on top of each other.
+/// Maximum delta chain length.
 const MOST_DELTAS: usize = 4096;
 
 /// The hash of an object.
 pub type Id = [u8; 20];
 
-/// The kind of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Commit,
@@ -28,7 +27,6 @@ pub enum Kind {
     Tag,
 }
 
-/// An object.
 #[derive(Clone)]
 pub struct Object {
     pub kind: Kind,
@@ -40,7 +38,7 @@ enum Base {
     Of(Id),
 }
 
-/// The objects of a file.
+/// An open packfile.
 pub struct Pack {
     file: BufReader<File>,
     objects: HashMap<Id, u64>,
@@ -53,7 +51,7 @@ fn damaged(problem: &'static str) -> io::Error {
 }
 
 impl Pack {
-    /// Reads all objects once, and finds their hashes.
+    /// Scans all objects and computes their hashes.
     pub fn open(path: &Path) -> io::Result<Self> {
         let file = BufReader::with_capacity(64 << 10, File::open(path)?);
         let mut pack = Self { file, objects: HashMap::new(), cache: HashMap::new(), cached_bytes: 0 };
@@ -61,7 +59,7 @@ impl Pack {
         pack.file.read_exact(&mut header)?;
         let (start, count) = header.split_at(8);
         if start != b"PACK\0\0\0\x02" {
-            return Err(damaged("it is no pack of version 2"));
+            return Err(damaged("not a version 2 packfile"));
         }
         let count = count.iter().fold(0_u32, |count, byte| count << 8 | u32::from(*byte));
         let mut at = 12;
@@ -73,18 +71,18 @@ impl Pack {
             }
             at = next;
         }
-        // An object can be a change of a later one, by its hash.
+        // A delta may refer by hash to a base that comes later.
         while !waiting.is_empty() {
             let before = waiting.len();
             waiting.retain(|at| !pack.identify(*at).unwrap_or(false));
             if waiting.len() == before {
-                return Err(damaged("an object is a change of a missing one"));
+                return Err(damaged("the base object of a delta is missing"));
             }
         }
         Ok(pack)
     }
 
-    /// Finds the hash of the object at a position, and where the next one begins.
+    /// Hashes the object at an offset and finds the offset of the next one.
     fn scan(&mut self, at: u64) -> io::Result<(u64, bool)> {
         self.file.seek(SeekFrom::Start(at))?;
         let (_, size, _) = self.header(at)?;
@@ -93,7 +91,7 @@ impl Pack {
         Ok((next, self.identify(at)?))
     }
 
-    /// Finds the hash of the object at a position. False if its base is not known yet.
+    /// Hashes the object at an offset. Returns false if its delta base is not known yet.
     fn identify(&mut self, at: u64) -> io::Result<bool> {
         let Some(object) = self.object(at)? else { return Ok(false) };
         let name = match object.kind {
@@ -109,7 +107,7 @@ impl Pack {
         Ok(true)
     }
 
-    /// The kind, or the base of a change; the size.
+    /// Reads an object header: the type or delta base, and the size.
     fn header(&mut self, at: u64) -> io::Result<(Option<Kind>, usize, Option<Base>)> {
         let first = byte(&mut self.file)?;
         let mut size = usize::from(first & 15);
@@ -120,7 +118,7 @@ impl Pack {
             (more, shift) = (next & 128 != 0, shift + 7);
         }
         if size > MOST_BYTES {
-            return Err(damaged("a file has more than 1 GiB"));
+            return Err(damaged("a file is larger than 1 GiB"));
         }
         let base = match first >> 4 & 7 {
             1 => return Ok((Some(Kind::Commit), size, None)),
@@ -135,22 +133,22 @@ impl Pack {
                     back = back
                         .checked_add(1)
                         .and_then(|back| back.checked_mul(128))
-                        .ok_or_else(|| damaged("a wrong base"))?
+                        .ok_or_else(|| damaged("invalid delta base"))?
                         | u64::from(next & 127);
                 }
-                Base::At(at.checked_sub(back).filter(|base| *base < at).ok_or_else(|| damaged("a wrong base"))?)
+                Base::At(at.checked_sub(back).filter(|base| *base < at).ok_or_else(|| damaged("invalid delta base"))?)
             }
             7 => {
                 let mut id = Id::default();
                 self.file.read_exact(&mut id)?;
                 Base::Of(id)
             }
-            _ => return Err(damaged("an object of unknown kind")),
+            _ => return Err(damaged("unknown object type")),
         };
         Ok((None, size, Some(base)))
     }
 
-    /// The object at a position. None if it is a change of one that is not known yet.
+    /// Reads the object at an offset. `None` if it is a delta whose base is not known yet.
     fn object(&mut self, mut at: u64) -> io::Result<Option<Object>> {
         let wanted = at;
         let mut changes = Vec::new();
@@ -168,15 +166,15 @@ impl Pack {
                     Some(base) => at = *base,
                     None => return Ok(None),
                 },
-                (None, None) => return Err(damaged("an object of unknown kind")),
+                (None, None) => return Err(damaged("unknown object type")),
             }
             changes.push(content);
             if changes.len() > MOST_DELTAS {
-                return Err(damaged("too many changes on top of each other"));
+                return Err(damaged("the delta chain is too long"));
             }
         };
         for change in changes.iter().rev() {
-            let content = changed(&object.content, change).ok_or_else(|| damaged("a change does not fit its base"))?;
+            let content = changed(&object.content, change).ok_or_else(|| damaged("a delta does not match its base"))?;
             object.content = Arc::new(content);
         }
         if self.cached_bytes > CACHE_BYTES {
@@ -188,14 +186,14 @@ impl Pack {
         Ok(Some(object))
     }
 
-    /// The hashes of all objects, in order.
+    /// The hashes of all objects, sorted.
     pub fn ids(&self) -> Vec<Id> {
         let mut ids: Vec<Id> = self.objects.keys().copied().collect();
         ids.sort_unstable();
         ids
     }
 
-    /// The object with a hash.
+    /// Reads an object by hash.
     pub fn get(&mut self, id: &Id) -> io::Result<Object> {
         let at = *self.objects.get(id).ok_or_else(|| damaged("an object is missing"))?;
         self.object(at)?.ok_or_else(|| damaged("an object is missing"))
@@ -210,12 +208,12 @@ fn byte(file: &mut impl Read) -> io::Result<u8> {
 
 fn inflate(file: &mut impl BufRead, size: usize) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
-    // One byte more, so that the end of the compressed data is read, too.
+    // Allow one extra byte so that the end of the zlib stream is consumed.
     ZlibDecoder::new(file).take(size as u64 + 1).read_to_end(&mut content)?;
-    if content.len() == size { Ok(content) } else { Err(damaged("an object has another size")) }
+    if content.len() == size { Ok(content) } else { Err(damaged("object size mismatch")) }
 }
 
-/// A number of 7 bits in each byte, the lowest first.
+/// Reads a little-endian base-128 varint.
 fn number(change: &mut &[u8]) -> Option<usize> {
     let (mut number, mut shift) = (0_usize, 0);
     loop {
@@ -229,7 +227,7 @@ fn number(change: &mut &[u8]) -> Option<usize> {
     }
 }
 
-/// Applies a change.
+/// Applies a delta.
 fn changed(base: &[u8], mut change: &[u8]) -> Option<Vec<u8>> {
     let (before, after) = (number(&mut change)?, number(&mut change)?);
     if before != base.len() || after > MOST_BYTES {
@@ -270,8 +268,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_copy_and_insert() {
-        // 5 bytes become 6: 3 from position 1, and 3 new ones.
+    fn deltas_copy_and_insert() {
+        // A 5-byte base becomes 6 bytes: copy 3 from offset 1, then insert 3.
         let change = [5, 6, 0b1001_0001, 1, 3, 3, b'x', b'y', b'z'];
         assert_eq!(changed(b"abcde", &change).unwrap(), b"bcdxyz");
         assert_eq!(changed(b"abcd", &change), None);

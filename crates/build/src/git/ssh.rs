@@ -1,4 +1,4 @@
-//! Repositories on SSH servers. The SSH agent of the client has the keys.
+//! Git over SSH, authenticated through the client's SSH agent.
 
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
@@ -21,88 +21,62 @@ use super::wire::{self, Name, WireError};
 use super::{Access, GitError};
 use crate::client::Agent;
 
-/// The SSH agent for repositories.
+/// The id of the SSH agent used for repositories.
 const AGENT: &str = "default";
-/// The longest time until a server is reached, and until it has sent its key.
+/// Timeout for connecting and for receiving the host key.
 const REACHED: Duration = Duration::from_secs(20);
-/// Servers wait this long for a key. Agents may ask their users.
+/// Timeout for authentication. The agent may prompt its user.
 const ACCEPTED: Duration = Duration::from_secs(120);
-/// The longest time without a message of the server.
+/// Idle timeout for the server.
 const SILENT: Duration = Duration::from_secs(60);
-/// The longest message of a failed command, in bytes.
+/// Maximum size of a failed command's error message, in bytes.
 const MESSAGE: usize = 4 << 10;
 
-/// Why a repository of an SSH server cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum SshError {
-    /// The client gives no agent.
     #[error(
-        "{0} needs an SSH key, and the build has no SSH agent: use `docker build --ssh default`, or `ssh: [default]` below \
-         `build` in a stack file"
+        "{0} needs an SSH key, but the build has no SSH agent: use `docker build --ssh default`, or `ssh: \
+         [default]` under `build` in a stack file"
     )]
     NoAgent(String),
-    /// The agent of the client fails.
-    #[error("the SSH agent of the client does not answer")]
+    #[error("the client's SSH agent is not responding")]
     Agent(#[source] russh::keys::Error),
-    /// The agent is empty.
-    #[error("the SSH agent of the client has no keys: add one with `ssh-add`")]
+    #[error("the client's SSH agent has no keys: add one with `ssh-add`")]
     NoKeys,
-    /// No key helps.
-    #[error("{server} accepts no key of the SSH agent for the user `{user}`; `ssh-add -l` lists the {keys} it has")]
-    Refused {
-        /// The server.
-        server: String,
-        /// Its user.
-        user: String,
-        /// The number of keys.
-        keys: usize,
-    },
-    /// There is no connection.
+    #[error("{server} rejected every key of the SSH agent for user `{user}`; `ssh-add -l` lists the {keys} it has")]
+    Refused { server: String, user: String, keys: usize },
     #[error("cannot reach the SSH server {0}")]
     Unreachable(String, #[source] io::Error),
-    /// The server is silent.
-    #[error("the SSH server {server} did not answer for {} seconds", patience.as_secs())]
-    Silent {
-        /// The server.
-        server: String,
-        /// The time that it had.
-        patience: Duration,
-    },
-    /// The list of known hosts cannot be read.
+    #[error("the SSH server {server} did not respond for {} seconds", patience.as_secs())]
+    Silent { server: String, patience: Duration },
     #[error("cannot read {}", .0.display())]
     KnownHosts(PathBuf, #[source] io::Error),
-    /// The server has another key than expected.
+    /// The host key does not match the known one.
     #[error(
-        "{server} has the key {key}, and {} of the building host lists another one. If the new key is right, replace the \
-         line there: `ssh-keyscan` prints it",
+        "{server} has the host key {key}, but {} on the build host lists a different one. If the new key is \
+         correct, replace that line with the output of `ssh-keyscan`",
         list.display()
     )]
     Changed {
-        /// The server.
         server: String,
-        /// The type and the fingerprint.
+        /// The key type and fingerprint.
         key: String,
-        /// The file.
         list: PathBuf,
     },
-    /// The key must not be used.
-    #[error("{server} has the key {key}, which {} of the building host revokes", list.display())]
+    #[error("{server} has the host key {key}, which is revoked in {} on the build host", list.display())]
     Revoked {
-        /// The server.
         server: String,
-        /// The type and the fingerprint.
+        /// The key type and fingerprint.
         key: String,
-        /// The file.
         list: PathBuf,
     },
-    /// The server has other types of keys.
-    #[error("the SSH server needs a host key of the type ssh-ed25519; it has {0}")]
+    #[error("the SSH server needs a host key of type ssh-ed25519; it has {0}")]
     KeyTypes(String),
-    /// The server says something wrong, or ends the connection.
+    /// The server violated the protocol or closed the connection.
     #[error("the SSH connection failed")]
     Protocol(#[source] russh::Error),
-    /// The server runs no `git-upload-pack`.
-    #[error("{0} runs no command for this user")]
+    /// The server refused to run `git-upload-pack`.
+    #[error("{0} does not allow this user to run commands")]
     NoCommand(String),
 }
 
@@ -115,13 +89,13 @@ impl From<russh::Error> for SshError {
     }
 }
 
-/// Compares the key of a server with the list.
+/// Verifies the host key against known_hosts.
 struct Checked {
     server: String,
     list: PathBuf,
-    /// The text of the list.
+    /// The contents of known_hosts.
     known: String,
-    /// The key of a server that is not in the list.
+    /// The host key, if the server is not in known_hosts.
     new: Arc<Mutex<Option<String>>>,
 }
 
@@ -151,17 +125,17 @@ fn read_list(path: &Path) -> Result<String, SshError> {
     }
 }
 
-/// A repository.
+/// A repository on an SSH server.
 pub struct SshServer {
     server: String,
-    /// The connection ends with it.
+    /// Keeps the connection open.
     _session: Handle<Checked>,
     channel: Channel<Msg>,
-    /// Bytes of the command that are not used yet.
+    /// Unconsumed output of the command.
     received: BytesMut,
-    /// What the command says about its failure.
+    /// The command's error output.
     message: Vec<u8>,
-    /// The names that a server without version 2 of Git's protocol has sent.
+    /// The refs advertised by a server that lacks Git protocol version 2.
     old: Option<Vec<Name>>,
 }
 
@@ -188,7 +162,7 @@ impl SshServer {
         let key = new.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(key) = key {
             let list = access.known_hosts.display();
-            access.note(format!("warning: {list} does not have {server}. Its key is {key}"));
+            access.note(format!("warning: {list} has no entry for {server}. Its host key is {key}"));
         }
         let agent = client.agent(AGENT).await?;
         timeout(ACCEPTED, authenticate(&mut session, agent, address)).await.map_err(|_| silent(ACCEPTED))??;
@@ -199,7 +173,7 @@ impl SshServer {
         let mut first = Vec::new();
         opened.part(&mut first).await?;
         if !wire::has_version_2(&first)? {
-            // Many servers do not take the variable.
+            // Many servers do not accept the environment variable that selects version 2.
             opened.old = Some(wire::advertised(&first)?);
         }
         Ok(opened)
@@ -215,7 +189,7 @@ impl SshServer {
         Ok(wire::names(&answer)?)
     }
 
-    /// Gets an object, as an answer of version 2.
+    /// Fetches an object and writes it in the version 2 response format.
     pub async fn fetch(&mut self, object: &str, to: &mut (impl Write + Send)) -> Result<(), GitError> {
         if self.old.is_none() {
             self.send(wire::fetch(object)).await?;
@@ -223,7 +197,7 @@ impl SshServer {
         }
         let (request, done) = wire::old_fetch(object);
         self.send(request).await?;
-        // The boundary of the shallow clone.
+        // Skip the shallow boundary section.
         self.part(&mut io::sink()).await?;
         self.send(done).await?;
         let answer = self.line().await?;
@@ -236,7 +210,7 @@ impl SshServer {
         self.channel.data_bytes(bytes).await.map_err(SshError::from)
     }
 
-    /// Copies lines to the end of a part.
+    /// Copies pkt-lines up to the end of a section.
     async fn part(&mut self, to: &mut (impl Write + Send)) -> Result<(), GitError> {
         loop {
             let line = self.line().await?;
@@ -247,7 +221,7 @@ impl SshServer {
         }
     }
 
-    /// The next line with its length.
+    /// The next pkt-line, including its length prefix.
     async fn line(&mut self) -> Result<Bytes, GitError> {
         loop {
             if let Some(length) = wire::length(&self.received)?
@@ -276,7 +250,7 @@ impl SshServer {
     }
 }
 
-/// Starts the command that sends the repository. None if the server does not run it.
+/// Starts `git-upload-pack`. `None` if the server refuses to run it.
 async fn start(session: &Handle<Checked>, address: &SshAddress) -> Result<Option<Channel<Msg>>, russh::Error> {
     let mut channel = session.channel_open_session().await?;
     channel.set_env(false, "GIT_PROTOCOL", "version=2").await?;
@@ -290,7 +264,7 @@ async fn start(session: &Handle<Checked>, address: &SshAddress) -> Result<Option
     }
 }
 
-/// Tries the keys of an agent, as `ssh` does.
+/// Tries each of the agent's keys, as `ssh` does.
 async fn authenticate(session: &mut Handle<Checked>, agent: Agent, address: &SshAddress) -> Result<(), SshError> {
     let mut agent = AgentClient::connect(agent);
     let identities = agent.request_identities().await.map_err(SshError::Agent)?;
@@ -300,7 +274,7 @@ async fn authenticate(session: &mut Handle<Checked>, agent: Agent, address: &Ssh
     let (keys, user) = (identities.len(), address.user.as_str());
     let mut failure = None;
     for identity in identities {
-        // The server ends the connection after a number of keys.
+        // The server disconnects after too many attempts.
         if session.is_closed() {
             break;
         }

@@ -1,22 +1,18 @@
-//! Messages of Git's protocol, version 2: lines with their length in front.
+//! Git protocol version 2 messages, framed as length-prefixed pkt-lines.
 
 use std::io::{self, Read};
 
-/// Why an answer cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WireError {
-    /// It is not what the protocol says.
-    #[error("the answer is no answer of a Git server")]
+    #[error("the response is not from a Git server")]
     Malformed,
-    /// It has only the old protocol.
-    #[error("the server is too old: it has no version 2 of Git's protocol")]
+    #[error("the server is too old: it does not support Git protocol version 2")]
     Version,
-    /// The server refuses.
-    #[error("the server says: {0}")]
+    #[error("the server reported: {0}")]
     Refused(String),
 }
 
-/// A line, or the end of a part.
+/// A data line or a section marker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Line<'a> {
     Text(&'a [u8]),
@@ -26,7 +22,7 @@ pub enum Line<'a> {
     Delimiter,
 }
 
-/// Reads the next line, and removes it from the front.
+/// Consumes the next pkt-line.
 pub fn line<'a>(rest: &mut &'a [u8]) -> Result<Option<Line<'a>>, WireError> {
     if rest.is_empty() {
         return Ok(None);
@@ -51,19 +47,19 @@ pub fn line<'a>(rest: &mut &'a [u8]) -> Result<Option<Line<'a>>, WireError> {
     Ok(Some(found))
 }
 
-/// The length of the next line with its four digits. None if these are not there yet.
+/// The length of the next pkt-line, including its four-digit prefix. `None` if the prefix is incomplete.
 pub fn length(rest: &[u8]) -> Result<Option<usize>, WireError> {
     let Some(digits) = rest.first_chunk::<4>() else { return Ok(None) };
     let length = std::str::from_utf8(digits).ok().and_then(|text| usize::from_str_radix(text, 16).ok());
     length.map(|length| Some(length.max(4))).ok_or(WireError::Malformed)
 }
 
-/// Whether the first answer of an SSH server is one of version 2.
+/// Whether an SSH server's first response uses protocol version 2.
 pub fn has_version_2(mut answer: &[u8]) -> Result<bool, WireError> {
     Ok(matches!(line(&mut answer)?, Some(Line::Text(text)) if text.trim_ascii_end() == b"version 2"))
 }
 
-/// Checks what a server can do.
+/// Checks the server's capabilities.
 pub fn check_capabilities(mut answer: &[u8]) -> Result<(), WireError> {
     let mut is_git = false;
     while let Some(found) = line(&mut answer)? {
@@ -77,7 +73,7 @@ pub fn check_capabilities(mut answer: &[u8]) -> Result<(), WireError> {
     Err(if is_git { WireError::Version } else { WireError::Malformed })
 }
 
-/// A command with its arguments.
+/// Encodes a command with its arguments.
 pub fn command(name: &str, arguments: &[String]) -> Vec<u8> {
     let mut request = Vec::new();
     let mut put = |text: &str| request.extend(format!("{:04x}{text}\n", text.len() + 5).into_bytes());
@@ -92,40 +88,40 @@ pub fn command(name: &str, arguments: &[String]) -> Vec<u8> {
     request
 }
 
-/// The command for all names.
+/// The command that lists all refs.
 pub fn ls_refs() -> Vec<u8> {
     command("ls-refs", &["peel", "symrefs"].map(str::to_owned))
 }
 
-/// The command for one commit, or an annotated tag with its commit.
+/// The command that fetches one commit, or an annotated tag with its commit.
 pub fn fetch(object: &str) -> Vec<u8> {
     let arguments = ["no-progress", "ofs-delta"].map(str::to_owned).into_iter();
     let more = [format!("want {object}"), "deepen 1".to_owned(), "done".to_owned()];
     command("fetch", &arguments.chain(more).collect::<Vec<String>>())
 }
 
-/// The same for servers without version 2. The second part follows the answer to the first one.
+/// Like `fetch`, for servers without version 2. The second part is sent after the response to the first.
 pub fn old_fetch(object: &str) -> (Vec<u8>, Vec<u8>) {
     let want = format!("want {object} side-band-64k ofs-delta shallow no-progress agent=stack\n");
     let request = format!("{:04x}{want}000ddeepen 1\n0000", want.len() + 4);
     (request.into_bytes(), b"0009done\n".to_vec())
 }
 
-/// The line before a pack in an answer of version 2.
+/// The line that precedes the pack in a version 2 response.
 pub const PACK_FOLLOWS: &[u8] = b"000dpackfile\n";
 
-/// A name and its commit.
+/// A ref and its commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Name {
     /// `HEAD`, `refs/heads/main`
     pub name: String,
-    /// The hash that it has: of a commit, or of an annotated tag.
+    /// The hash it points to: a commit or an annotated tag.
     pub hash: String,
-    /// The hash of the commit, also behind an annotated tag.
+    /// The commit hash, with annotated tags peeled.
     pub commit: String,
 }
 
-/// The answer to `ls-refs`.
+/// Parses the response to `ls-refs`.
 pub fn names(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
     let mut names = Vec::new();
     while let Some(Line::Text(text)) = line(&mut answer)? {
@@ -138,15 +134,15 @@ pub fn names(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
     Ok(names)
 }
 
-/// The names that a server without version 2 sends first.
+/// Parses the ref advertisement of a server without version 2.
 pub fn advertised(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
     let mut names: Vec<Name> = Vec::new();
     while let Some(Line::Text(text)) = line(&mut answer)? {
-        // Features follow the first name.
+        // Capabilities follow the first ref.
         let text = String::from_utf8_lossy(text.split(|byte| *byte == 0).next().unwrap_or_default());
         let (hash, name) = text.trim_end().split_once(' ').ok_or(WireError::Malformed)?;
         match name.strip_suffix("^{}") {
-            // An empty repository has only features.
+            // An empty repository advertises only capabilities.
             Some("capabilities") => {}
             Some(tag) => {
                 names.iter_mut().filter(|known| known.name == tag).for_each(|tag| hash.clone_into(&mut tag.commit))
@@ -161,7 +157,7 @@ pub fn advertised(mut answer: &[u8]) -> Result<Vec<Name>, WireError> {
     Ok(names)
 }
 
-/// What a branch, tag or hash means. Branches come first. A hash has no name.
+/// Resolves a branch, tag or hash. Branches take precedence. A hash has no ref name.
 pub fn resolve(names: &[Name], wanted: Option<&str>) -> Option<Name> {
     let find = |name: &str| names.iter().find(|found| found.name == name).cloned();
     let Some(wanted) = wanted else { return find("HEAD") };
@@ -173,7 +169,7 @@ pub fn resolve(names: &[Name], wanted: Option<&str>) -> Option<Name> {
     })
 }
 
-/// The pack in the answer to `fetch`, which comes in pieces.
+/// Extracts the pack from a `fetch` response, chunk by chunk.
 pub fn pack(mut answer: impl Read, mut take: impl FnMut(&[u8]) -> io::Result<()>) -> io::Result<()> {
     let (mut is_pack, mut buffer) = (false, Vec::new());
     loop {

@@ -1,40 +1,40 @@
-//! Pure. What turns the files of one list into those of another, in one pass over both.
+//! Pure. Diffs two file lists in a single pass.
 
 use std::cmp::Ordering;
 
 use stack_dockerfile::{Listed, ListedKind};
 
-/// The order of a list: each directory before its content, names by their bytes.
+/// The sort order of a list: directories before their contents, names bytewise.
 pub fn order(one: &str, other: &str) -> Ordering {
     one.split('/').cmp(other.split('/'))
 }
 
-/// Whether a path is below a directory.
+/// Whether a path is inside a directory.
 fn is_below(path: &str, directory: &str) -> bool {
     path.strip_prefix(directory).is_some_and(|rest| rest.starts_with('/'))
 }
 
-/// One step.
+/// One change to apply.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Change {
-    /// Something is removed, with all that is in it.
+    /// Remove a path recursively.
     Remove(String),
-    /// Something is made, or replaced. A directory that exists gets its mode and time.
+    /// Create or replace a path. An existing directory only gets its mode and mtime updated.
     Make(Listed),
 }
 
-/// Finds the steps. Files that differ only in their time stay.
+/// Computes the changes. Files that differ only in mtime are left alone.
 #[derive(Default)]
 pub struct Difference {
-    /// The directories above the current path, and whether they are made.
+    /// The ancestors of the current path, and whether each has been emitted.
     above: Vec<(Listed, bool)>,
-    /// The directory that was removed last.
+    /// The most recently removed directory.
     removed: Option<String>,
     changes: Vec<Change>,
 }
 
 impl Difference {
-    /// The steps for the next path, which is in one of the lists, or in both.
+    /// The changes for the next path, which is in one or both lists.
     pub fn next(&mut self, old: Option<&Listed>, new: Option<Listed>) -> Vec<Change> {
         if let Some(old) = old {
             let is_same = new.as_ref().is_some_and(|new| new.kind == old.kind && new.mode == old.mode);
@@ -72,7 +72,7 @@ impl Difference {
         }
     }
 
-    /// A change in a directory also changes its time, so it is set again.
+    /// Changing a directory's contents updates its mtime, so the mtime is set again.
     fn enter(&mut self, path: &str) {
         self.leave(path);
         if let Some((directory, is_made @ false)) = self.above.last_mut() {
@@ -97,7 +97,7 @@ mod tests {
 
     type Tree = BTreeMap<Vec<&'static str>, ListedKind>;
 
-    /// A tree of few names, so that two of them have much in common.
+    /// Trees built from a few names, so that any two overlap heavily.
     fn tree() -> impl Strategy<Value = Tree> {
         let name = || prop::sample::select(vec!["a", "a-b", "b"]);
         let kind = (0..3u8).prop_map(|number| match number {
@@ -125,7 +125,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_changes_make_the_new_files(old in tree(), new in tree()) {
+        fn applying_the_changes_yields_the_new_tree(old in tree(), new in tree()) {
             let mut files: BTreeMap<String, ListedKind> =
                 old.iter().map(listed).map(|listed| (listed.path, listed.kind)).collect();
             let mut difference = Difference::default();

@@ -1,4 +1,4 @@
-//! Attestations: statements about an image, as in-toto defines them.
+//! Attestations: in-toto statements about an image.
 
 mod options;
 mod provenance;
@@ -16,15 +16,14 @@ pub use sbom::scan;
 /// A statement without its subject.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Predicate {
-    /// The URI of its kind.
+    /// The URI of the predicate type.
     pub kind: String,
-    /// The name of its file beside exported files.
+    /// The file name used when exporting files.
     pub file: String,
-    /// Its content.
     pub content: Value,
 }
 
-/// The URL of an image as package managers write it (purl).
+/// The package URL (purl) of an image.
 fn package(name: &Reference, platform: &Platform) -> String {
     let familiar = name.familiar();
     let version = name.digest().map_or_else(|| name.tag().unwrap_or_default().to_owned(), ToString::to_string);

@@ -2,38 +2,34 @@
 
 use tonic::Status;
 
-/// The image that makes SBOMs, unless the client names one.
+/// The default SBOM generator image.
 const GENERATOR: &str = "docker/buildkit-syft-scanner:stable-1";
 
-/// The statements that a client wants.
+/// The attestations that a client requested.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Attestations {
-    /// The facts about the build.
     pub provenance: Option<Provenance>,
-    /// The image that makes the list of packages.
+    /// The SBOM generator image.
     pub generator: Option<String>,
 }
 
 /// Options of `--provenance`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Provenance {
-    /// Whether it has build arguments and the Dockerfile.
+    /// Whether to include build arguments and the Dockerfile.
     pub is_full: bool,
     /// The URI of the builder.
     pub builder: String,
-    /// Whether the client says that the build is reproducible.
+    /// Whether the client declares the build reproducible.
     pub is_reproducible: bool,
-    /// The name of its file beside exported files.
+    /// The file name used when exporting files.
     pub file: String,
-    /// Whether it has the form of SLSA 1.0, and not 0.2.
+    /// Whether to use SLSA 1.0 instead of 0.2.
     pub is_version_1: bool,
 }
 
 impl Attestations {
-    /// Reads the attribute `attest:NAME`.
-    ///
-    /// # Errors
-    /// If it is wrong.
+    /// Parses the attribute `attest:NAME`.
     pub fn add(&mut self, name: &str, value: &str) -> Result<(), Status> {
         let pairs = value.split(',').filter_map(|pair| pair.split_once('='));
         let options: Vec<(&str, &str)> = pairs.map(|(name, value)| (name.trim(), value.trim())).collect();
@@ -46,7 +42,7 @@ impl Attestations {
             Status::invalid_argument(format!("`--{name}` has `{option}={value}`: expected {expected}"))
         };
         match name {
-            // Clients send this without a wish of their user.
+            // Clients send this by default, without the user asking for it.
             "provenance" if is_set("inline-only") => {}
             "provenance" => {
                 self.provenance = Some(Provenance {
@@ -67,7 +63,7 @@ impl Attestations {
             }
             "sbom" => self.generator = Some(find("generator").unwrap_or(GENERATOR).to_owned()),
             other => {
-                return Err(Status::invalid_argument(format!("`{other}` is no attestation: use provenance or sbom")));
+                return Err(Status::invalid_argument(format!("unknown attestation `{other}`: use provenance or sbom")));
             }
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! Pure. The provenance of an image in the format of SLSA, versions 0.2 and 1.0.
+//! Pure. Image provenance in the SLSA 0.2 and 1.0 formats.
 
 use std::collections::BTreeMap;
 
@@ -15,23 +15,21 @@ use super::{Predicate, package};
 /// The URI that defines the parameters of Dockerfile builds.
 const BUILD_TYPE: &str = "https://mobyproject.org/buildkit@v1";
 
-/// The facts about a build.
+/// The build information that goes into the provenance.
 pub struct Facts<'a> {
-    /// The options of the client.
+    /// The client's options.
     pub attributes: &'a BTreeMap<String, String>,
-    /// The steps.
     pub graph: &'a Graph,
-    /// The Dockerfile.
     pub texts: &'a Texts,
     /// The platform of this host.
     pub host: &'a Platform,
-    /// Identifies the build.
+    /// The build id.
     pub id: &'a str,
-    /// Its start and its end.
+    /// Start and end time.
     pub times: (jiff::Timestamp, jiff::Timestamp),
 }
 
-/// Options that can have credentials.
+/// Whether an option may contain credentials.
 fn is_private(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
     name.ends_with("_proxy") || name.starts_with("cache-") || name.starts_with("attest:") || name.starts_with("context")
@@ -70,7 +68,7 @@ impl Facts<'_> {
         all
     }
 
-    /// The options that the statement shows. Without `is_full` they have no values of users.
+    /// The options to include in the statement. User-supplied values are included only with `is_full`.
     fn arguments(&self, is_full: bool) -> BTreeMap<&str, &str> {
         let is_shown = |name: &str| {
             !is_private(name) && (is_full || !name.starts_with("build-arg:") && !name.starts_with("label:"))
@@ -82,7 +80,7 @@ impl Facts<'_> {
             .collect()
     }
 
-    /// The statement.
+    /// Builds the provenance predicate.
     pub fn predicate(&self, options: &Provenance) -> Predicate {
         let platform = self.host.to_string();
         let parameters = json!({

@@ -1,5 +1,5 @@
-//! Lists of packages (SBOM). An image of the client's choice reads the files of the result, and writes documents in the format SPDX.
-//! It runs as a step of a build of its own, without a network.
+//! SBOM generation. A generator image chosen by the client scans the result's files and writes SPDX documents. It runs
+//! as a step of a separate build, without network access.
 
 use std::collections::BTreeMap;
 use std::io::Read as _;
@@ -15,18 +15,18 @@ use crate::Shared;
 use crate::inner::{self, Inner};
 use crate::job::Job;
 
-/// The kind of these documents.
+/// The SPDX predicate type.
 const SPDX: &str = "https://spdx.dev/Document";
-/// The end of their names.
+/// File name suffix of SPDX documents.
 const SUFFIX: &str = ".spdx.json";
-/// The most bytes of a document.
+/// Maximum document size.
 const LIMIT: u64 = 64 << 20;
 
 fn failed(problem: String) -> BuildError {
-    BuildError::Client { problem: format!("the SBOM cannot be made: {problem}") }
+    BuildError::Client { problem: format!("cannot generate the SBOM: {problem}") }
 }
 
-/// Pure. The build that runs a generator with this command.
+/// Pure. The Dockerfile that runs a generator with this command.
 fn dockerfile(generator: &str, command: &[String], platform: &str) -> Result<String, serde_json::Error> {
     Ok(format!(
         "FROM --platform={platform} result AS result\n\
@@ -40,7 +40,7 @@ fn dockerfile(generator: &str, command: &[String], platform: &str) -> Result<Str
     ))
 }
 
-/// The program of an image with its arguments.
+/// An image's default command with its arguments.
 async fn command(shared: &Shared, client: &dyn Client, name: &Reference) -> Result<Vec<String>, BuildError> {
     let images = shared.builder.engine().images();
     let image = match images.get(&name.to_string()) {
@@ -56,7 +56,7 @@ async fn command(shared: &Shared, client: &dyn Client, name: &Reference) -> Resu
     if all.is_empty() { Err(failed(format!("{} has no command", name.familiar()))) } else { Ok(all) }
 }
 
-/// Makes the documents for an image.
+/// Generates the SBOM documents for an image.
 pub async fn scan(
     shared: &Shared,
     job: &Arc<Job>,
@@ -84,12 +84,12 @@ pub async fn scan(
     });
     let documents = read.await?.map_err(|error| failed(error.to_string()))?;
     if documents.is_empty() {
-        return Err(failed(format!("{generator} wrote no file NAME{SUFFIX}")));
+        return Err(failed(format!("{generator} did not write a NAME{SUFFIX} file")));
     }
     documents.into_iter().map(|(file, text)| predicate(file, &text)).collect()
 }
 
-/// Pure. The content of a document, which can be a statement already.
+/// Pure. Extracts the predicate from a document, which may already be an in-toto statement.
 fn predicate(file: String, text: &[u8]) -> Result<Predicate, BuildError> {
     let mut whole: Value = serde_json::from_slice(text).map_err(|error| failed(format!("{file}: {error}")))?;
     let content = match whole.get_mut("predicate") {

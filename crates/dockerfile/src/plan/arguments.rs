@@ -1,4 +1,4 @@
-//! Pure. The build arguments that are known before the first `FROM`.
+//! Pure. Global build arguments, which are defined before the first `FROM`.
 
 use indexmap::IndexMap;
 use stack_oci::Platform;
@@ -11,11 +11,11 @@ use crate::parse::Dockerfile;
 use crate::platform::normal;
 use crate::position::Located;
 
-/// The variables of `FROM`.
+/// The variables available in `FROM`.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Globals {
     pub values: IndexMap<String, String>,
-    /// Arguments of the Dockerfile without a value.
+    /// Declared arguments that have no value.
     pub unset: Vec<String>,
 }
 
@@ -29,7 +29,8 @@ impl Globals {
     }
 }
 
-/// The platform arguments and the `ARG` instructions before the first `FROM`. `given` are build arguments.
+/// Evaluates the platform arguments and the `ARG` instructions before the first `FROM`. `given` applies the supplied
+/// build arguments.
 pub(super) fn globals(
     dockerfile: &Dockerfile,
     options: &Options,
@@ -84,7 +85,7 @@ pub(super) fn globals(
     Ok(globals)
 }
 
-/// `HTTP_PROXY` and the like, in both cases.
+/// Proxy variables such as `HTTP_PROXY`, in upper and lower case.
 pub(super) fn proxy(options: &Options) -> Vec<String> {
     let mut variables = Vec::new();
     for name in ["HTTP_PROXY", "HTTPS_PROXY", "FTP_PROXY", "NO_PROXY", "ALL_PROXY"] {

@@ -1,4 +1,4 @@
-//! Pure. Collects the steps, contexts and findings of a build.
+//! Pure. Collects the steps, contexts and warnings of a build.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,14 +13,14 @@ use crate::options::{ImageRequest, Images, Options};
 use crate::parse::Dockerfile;
 use crate::position::Span;
 
-/// The most bytes of all expanded texts. Variables that repeat others could need any amount.
+/// Maximum total size of all expanded strings, which could otherwise grow without bound.
 const MOST_BYTES: usize = 64 << 20;
-/// The most findings.
+/// Maximum number of warnings.
 const MOST_WARNINGS: usize = 1000;
-/// Shorter secrets occur in other words.
+/// Shorter secrets are not redacted, because they would match inside other words.
 const SHORTEST_SECRET: usize = 4;
 
-/// The inputs of a step while it is made.
+/// The inputs of a step under construction.
 #[derive(Default)]
 pub(super) struct Inputs {
     nodes: Vec<NodeId>,
@@ -37,7 +37,7 @@ impl Inputs {
     }
 }
 
-/// What a step has beside its definition.
+/// Step metadata that is not part of its definition.
 pub(super) struct About {
     pub description: String,
     pub span: Span,
@@ -49,11 +49,11 @@ pub(super) struct Builder<'a> {
     pub options: &'a Options,
     pub images: &'a Images,
     pub nodes: Vec<Node>,
-    /// Equal steps are one node.
+    /// Deduplicates identical steps.
     known: BTreeMap<Digest, NodeId>,
     pub contexts: BTreeMap<String, BTreeSet<String>>,
     pub warnings: BTreeSet<Warning>,
-    /// Also counts equal findings, because each takes time.
+    /// Warning count including duplicates, because each one costs time.
     found: usize,
     checks: Checks,
     left: usize,
@@ -71,7 +71,7 @@ impl<'a> Builder<'a> {
         let secrets =
             options.arguments.iter().filter(|(name, value)| is_secret(name) && value.len() >= SHORTEST_SECRET);
         let mut secrets: Vec<&str> = secrets.map(|(_, value)| value.as_str()).collect();
-        // A secret can contain another.
+        // Longest first, because one secret may contain another.
         secrets.sort_by_key(|secret| std::cmp::Reverse(secret.len()));
         Ok(Self {
             dockerfile,
@@ -88,13 +88,13 @@ impl<'a> Builder<'a> {
         })
     }
 
-    /// Counts bytes that are stored or copied.
+    /// Charges stored or copied bytes against the size limit.
     pub(super) fn spend(&mut self, bytes: usize) -> Result<(), PlanError> {
         self.left = self.left.checked_sub(bytes).ok_or(PlanError::TooLarge)?;
         Ok(())
     }
 
-    /// Records a finding. `comments` are those of the instruction, and can have `check=skip=RULE`.
+    /// Records a warning. `comments` belong to the instruction and may contain `check=skip=RULE`.
     pub(super) fn warn(&mut self, rule: Rule, span: Span, comments: &[String], message: String) {
         let skipped = |comment: &String| {
             let options = comment.strip_prefix("check=").and_then(|options| Checks::parse(options).ok());
@@ -106,12 +106,12 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Whether more findings are wanted. Suggestions take time.
+    /// Whether more warnings are accepted for a rule. Computing suggestions is expensive.
     pub(super) fn wants(&self, rule: Rule) -> bool {
         self.found < MOST_WARNINGS && self.checks.runs(rule)
     }
 
-    /// Fails if `error=true` is set and there are findings.
+    /// Fails if `error=true` is set and there are warnings.
     pub(super) fn check(&self) -> Result<(), PlanError> {
         if self.checks.error && !self.warnings.is_empty() {
             return Err(PlanError::Checks(self.warnings.iter().cloned().collect()));
@@ -119,18 +119,18 @@ impl<'a> Builder<'a> {
         Ok(())
     }
 
-    /// The text without secrets.
+    /// Redacts secrets from a string.
     pub(super) fn redact(&self, text: String) -> String {
         self.secrets.iter().fold(text, |text, secret| replace(text, secret, || "****".to_owned()))
     }
 
     fn definition(&self, step: &Step) -> String {
         let mut value = match step {
-            // An image is the same under all names.
+            // Key an image by its digest, regardless of its name.
             Step::Image(ImageSource { digest: Some(digest), platform, .. }) => {
                 serde_json::json!({"image": {"digest": digest, "platform": platform}})
             }
-            // Nor does it matter who gets a file.
+            // Likewise, the credentials do not affect a download's key.
             Step::Download(download) => {
                 let url = without_password(&download.url);
                 serde_json::json!({"download": Download { url, ..download.clone() }})
@@ -152,7 +152,7 @@ impl<'a> Builder<'a> {
         value.to_string()
     }
 
-    /// Another secret gives another key, so digests take the place of secrets.
+    /// Replaces secrets with their digests, so that a different secret still changes the key.
     fn hide(&self, value: &mut Value) {
         match value {
             Value::String(text) => {
@@ -166,10 +166,10 @@ impl<'a> Builder<'a> {
         }
     }
 
-    /// Adds a step, or finds the same one.
+    /// Adds a step, or returns an identical existing one.
     pub(super) fn add(&mut self, step: Step, inputs: Inputs, about: About) -> Result<NodeId, PlanError> {
         let definition = self.definition(&step);
-        // The step, its definition, and the copy in between.
+        // Account for the step, its definition and the intermediate copy.
         self.spend(definition.len().saturating_mul(2) + 256)?;
         let mut identity = definition.clone();
         for input in &inputs.nodes {
@@ -195,7 +195,7 @@ impl<'a> Builder<'a> {
         Ok(node)
     }
 
-    /// The files of a context. `path` is what is needed of them.
+    /// The node for a context. `path` is the part of it that is needed.
     pub(super) fn context(&mut self, name: &str, path: &str) -> Result<NodeId, PlanError> {
         self.spend(path.len())?;
         self.contexts.entry(name.to_owned()).or_default().insert(path.to_owned());
@@ -207,7 +207,7 @@ impl<'a> Builder<'a> {
         self.add(Step::Context { name: name.to_owned() }, Inputs::default(), about)
     }
 
-    /// The file system of an image. None if it has no layers.
+    /// The node for an image's file system. `None` if it has no layers.
     pub(super) fn image(
         &mut self,
         request: &ImageRequest,
@@ -232,7 +232,7 @@ impl<'a> Builder<'a> {
         self.add(Step::Image(source), Inputs::default(), about).map(Some)
     }
 
-    /// Whether the result has several platforms, so descriptions name them.
+    /// The platform prefix for step descriptions. Empty unless the build has several platforms.
     pub(super) fn platform_prefix(&self, platform: &Platform) -> String {
         let requested =
             self.options.arguments.get("BUILDKIT_MULTI_PLATFORM").is_some_and(|value| boolean(value) == Some(true));
@@ -247,7 +247,7 @@ fn replace(text: String, secret: &str, other: impl Fn() -> String) -> String {
     if text.contains(secret) { text.replace(secret, &other()) } else { text }
 }
 
-/// Whether a variable has the name of a secret: one of its words is, and none says otherwise.
+/// Whether a variable name suggests a secret: one of its words does, and none indicates otherwise.
 pub(super) fn is_secret(name: &str) -> bool {
     let has = |words: &[&str]| name.split('_').any(|part| words.iter().any(|word| part.eq_ignore_ascii_case(word)));
     has(&["apikey", "auth", "credential", "credentials", "key", "password", "pword", "passwd", "secret", "token"])

@@ -1,4 +1,4 @@
-//! Pure. The checks of the text, which need no images.
+//! Pure. Syntax checks, which need no images.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::expand::{Rules, expand};
 use crate::instruction::{Command, Instruction, Stage};
 use crate::words::split_keyword;
 
-/// Cases, names and comments.
+/// Checks casing, names and comments.
 pub(super) fn check_text(builder: &mut Builder<'_>) {
     let dockerfile = builder.dockerfile;
     for warning in &dockerfile.warnings {
@@ -26,7 +26,7 @@ pub(super) fn check_text(builder: &mut Builder<'_>) {
     for instruction in dockerfile.arguments.iter().chain(instructions) {
         check_spaces(builder, instruction);
         if let Command::Maintainer(_) = &instruction.command {
-            let message = "Write `LABEL org.opencontainers.image.authors=NAME` in place of MAINTAINER".to_owned();
+            let message = "Use `LABEL org.opencontainers.image.authors=NAME` instead of MAINTAINER".to_owned();
             builder.warn(Rule::MaintainerDeprecated, instruction.span, &instruction.comments, message);
         }
         if let Command::Arg(arguments) = &instruction.command {
@@ -40,24 +40,24 @@ fn check_stage<'a>(builder: &mut Builder<'_>, stage: &'a Stage, names: &mut BTre
     let (Some(name), Some((keyword, written))) = (&stage.name, &stage.name_as_written) else { return };
     let mut warn = |rule, message| builder.warn(rule, stage.span, &stage.comments, message);
     if name != written {
-        warn(Rule::StageNameCasing, format!("Write the name of the stage '{written}' in lower case"));
+        warn(Rule::StageNameCasing, format!("Stage name '{written}' should be lowercase"));
     }
     let is = |word: &str, same: fn(&char) -> bool| word.chars().all(|letter| same(&letter));
     let (upper, lower) = (char::is_ascii_uppercase, char::is_ascii_lowercase);
-    // Another check finds mixed cases.
+    // Mixed case is reported by another check.
     if is(&stage.keyword, upper) && !is(keyword, upper) || is(&stage.keyword, lower) && !is(keyword, lower) {
-        warn(Rule::FromAsCasing, format!("'{keyword}' and '{}' have different cases", stage.keyword));
+        warn(Rule::FromAsCasing, format!("The casing of '{keyword}' and '{}' does not match", stage.keyword));
     }
     if matches!(name.as_str(), "scratch" | "context") {
-        warn(Rule::ReservedStageName, format!("'{name}' has another meaning, so it is no name of a stage"));
+        warn(Rule::ReservedStageName, format!("'{name}' is reserved and should not be used as a stage name"));
     }
     if !names.insert(name) {
-        warn(Rule::DuplicateStageName, format!("Another stage has the name '{name}'"));
+        warn(Rule::DuplicateStageName, format!("Duplicate stage name '{name}'"));
     }
     check_comments(builder, stage.span, &stage.comments, "FROM", &[name]);
 }
 
-/// A comment directly before a definition describes it.
+/// A comment directly before a definition is treated as its description.
 fn check_comments(
     builder: &mut Builder<'_>,
     span: crate::position::Span,
@@ -70,12 +70,13 @@ fn check_comments(
         comment.starts_with("check=") || names.iter().any(|name| comment.split_whitespace().next() == Some(name))
     };
     if !comments.is_empty() && !comments.iter().any(describes) {
-        let message = format!("The comment before {keyword} begins with `# {first}`, or an empty line follows it");
+        let message =
+            format!("The comment before {keyword} should start with `# {first}` or be followed by an empty line");
         builder.warn(Rule::InvalidDefinitionDescription, span, comments, message);
     }
 }
 
-/// Text from web pages can have spaces that look like others.
+/// Text copied from web pages may contain non-breaking spaces.
 fn check_spaces(builder: &mut Builder<'_>, instruction: &Instruction) {
     const SPACE: &str = "\u{a0}";
     let has_command = matches!(
@@ -85,12 +86,12 @@ fn check_spaces(builder: &mut Builder<'_>, instruction: &Instruction) {
     let (_, rest) = split_keyword(&instruction.source);
     if has_command && rest.contains(SPACE) {
         let span = instruction.span.narrow(&builder.dockerfile.source, SPACE);
-        let message = "The command has a non-breaking space, which does not separate words".to_owned();
+        let message = "The command contains a non-breaking space, which does not separate words".to_owned();
         builder.warn(Rule::NonBreakingSpace, span, &instruction.comments, message);
     }
 }
 
-/// All keywords have the case of the most.
+/// Checks that every keyword matches the majority's case.
 fn check_cases(builder: &mut Builder<'_>) {
     let dockerfile = builder.dockerfile;
     let of_stage = |stage: &'_ Stage| (stage.keyword.clone(), stage.span, stage.comments.clone());
@@ -109,22 +110,22 @@ fn check_cases(builder: &mut Builder<'_>) {
         let (expected, name) =
             if lower { (keyword.to_ascii_lowercase(), "lower") } else { (keyword.to_ascii_uppercase(), "upper") };
         if *keyword != expected {
-            let message = format!("Write '{keyword}' in {name} case, as most instructions");
+            let message = format!("Write '{keyword}' in {name} case to match the other instructions");
             builder.warn(Rule::ConsistentInstructionCasing, *span, comments, message);
         }
     }
 }
 
-/// Base images are valid also without build arguments.
+/// Checks that base images are valid without build arguments.
 pub(super) fn check_defaults(builder: &mut Builder<'_>, platform: &Platform) {
     let dockerfile = builder.dockerfile;
-    // The build fails for the same reason, with its position.
+    // The build itself reports this error, with its position.
     let Ok(globals) = globals(dockerfile, builder.options, platform, false) else { return };
     let rules = Rules::arguments(dockerfile.directives.escape);
     for stage in dockerfile.stages.iter().filter(|stage| stage.base.contains('$')) {
         let Ok(expanded) = expand(&stage.base, rules, &|name| globals.get(name)) else { continue };
         if expanded.text.parse::<Reference>().is_err() {
-            let message = format!("Without build arguments, the base image '{}' is empty or not valid", stage.base);
+            let message = format!("Without build arguments, the base image '{}' is empty or invalid", stage.base);
             builder.warn(Rule::InvalidDefaultArgInFrom, stage.span, &stage.comments, message);
         }
     }

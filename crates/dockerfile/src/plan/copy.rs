@@ -33,10 +33,10 @@ impl StagePlan<'_, '_> {
         let history = history(keyword, copy, &expanded);
         let description = self.describe_source(instruction)?;
         let mut inputs = Inputs::default();
-        // Names of users are in files of the image, so such a copy cannot be without it.
+        // User names are resolved through the image's files, so such a copy depends on the image.
         let is_number = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit());
         let link = copy.link && expanded.owner.as_ref().is_none_or(|owner| owner.split(':').all(is_number));
-        // In a layer of its own, `--chmod` would also apply to the parents of the destination, such as `/etc`.
+        // In a separate layer, `--chmod` would also apply to the destination's parents, such as `/etc`.
         let link = link && expanded.mode.is_none();
         let root = if link { None } else { inputs.add(self.state.root) };
         let from = match &copy.from {
@@ -54,7 +54,7 @@ impl StagePlan<'_, '_> {
                 content = self.expand_with(instruction, &content, Rules::heredoc())?.text;
             }
             self.builder.spend(content.len())?;
-            // A path in the name would leave the directory.
+            // Use only the file name, so that it cannot escape the directory.
             sources.push(CopySource::File(File { name: file_name(&clean(&document.name)).to_owned(), content }));
         }
         let step = CopyStep {
@@ -98,7 +98,7 @@ impl StagePlan<'_, '_> {
         })
     }
 
-    #[expect(clippy::too_many_arguments, reason = "all belong to one instruction")]
+    #[expect(clippy::too_many_arguments, reason = "the arguments all describe one instruction")]
     fn source(
         &mut self,
         instruction: &Instruction,
@@ -163,7 +163,7 @@ impl StagePlan<'_, '_> {
     fn check_ignored(&mut self, instruction: &Instruction, source: &str) {
         let Some(ignore) = &self.builder.options.ignore else { return };
         let path = clean(source.trim_start_matches('/'));
-        // A file below an excluded directory can be an exception.
+        // An exception may include a file under an excluded directory.
         let excluded = if path == "." { ignore.excludes_everything() } else { ignore.excludes(&path) };
         if excluded && !ignore.has_exceptions() {
             let message = format!("The .dockerignore file excludes '{source}'");
@@ -172,7 +172,7 @@ impl StagePlan<'_, '_> {
     }
 }
 
-/// An absolute path. A directory keeps the `/` at its end.
+/// Resolves the destination to an absolute path, keeping a directory's trailing `/`.
 fn destination(directory: &str, path: &str) -> String {
     let is_directory = matches!(path, "" | "." | "..") || path.ends_with(['/']) || path.ends_with("/.");
     let path = absolute(directory, path);
@@ -191,7 +191,7 @@ fn check_flags(copy: &Transfer, expanded: &Expanded) -> Result<(), Fault> {
     Ok(())
 }
 
-/// `755`, `0644`, or changes: `u+x,go-w`.
+/// Accepts octal (`755`, `0644`) and symbolic (`u+x,go-w`) modes.
 fn is_mode(mode: &str) -> bool {
     if mode.bytes().all(|byte| byte.is_ascii_digit()) {
         return u32::from_str_radix(mode, 8).is_ok_and(|mode| mode <= 0o7777);
@@ -202,7 +202,7 @@ fn is_mode(mode: &str) -> bool {
     })
 }
 
-/// The instruction for the history: with its variables expanded, and without passwords.
+/// The instruction as shown in the image history, with variables expanded and passwords removed.
 fn history(keyword: &str, copy: &Transfer, expanded: &Expanded) -> String {
     let mut text = keyword.to_owned();
     if copy.parents {
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn modes_are_numbers_or_changes() {
+    fn modes_are_octal_or_symbolic() {
         for mode in ["755", "0644", "7777", "u+x", "a=r,u+w", "+x", "go-rwx", "u=g"] {
             assert!(is_mode(mode), "{mode}");
         }

@@ -3,14 +3,14 @@
 use crate::check::boolean;
 use crate::graph::GitSource;
 
-/// Whether a text is a URL of a file.
+/// Whether a source is a file URL.
 #[must_use]
 pub fn is_url(source: &str) -> bool {
     source.starts_with("http://") || source.starts_with("https://")
 }
 
-/// The repository that a source names: `git@host:path`, `git://`, `ssh://`, or `https://….git`. After `#` follow a reference and a
-/// directory, after `?` options. None if it is something else.
+/// Parses a Git source: `git@host:path`, `git://`, `ssh://` or `https://….git`. A ref and a directory may follow `#`,
+/// and options may follow `?`. `None` if the source is not a repository.
 #[must_use]
 pub fn repository(source: &str) -> Option<Result<GitSource, String>> {
     let (address, fragment) = source.split_once('#').map_or((source, None), |(address, rest)| (address, Some(rest)));
@@ -36,7 +36,7 @@ fn read(remote: &str, fragment: Option<&str>, query: Option<&str>) -> Result<Git
         let (name, value) = option.split_once('=').unwrap_or((option, ""));
         let switch = || {
             let value = if value.is_empty() { Some(true) } else { boolean(value) };
-            value.ok_or_else(|| format!("`{name}` is `true` or `false`"))
+            value.ok_or_else(|| format!("`{name}` must be `true` or `false`"))
         };
         let place = match name {
             "submodules" => {
@@ -53,7 +53,8 @@ fn read(remote: &str, fragment: Option<&str>, query: Option<&str>) -> Result<Git
             "checksum" | "commit" => &mut source.checksum,
             _ => {
                 return Err(format!(
-                    "there is no option `{name}`; there are `ref`, `tag`, `branch`, `subdir`, `checksum`, `submodules` and `keep-git-dir`"
+                    "unknown option `{name}`; expected `ref`, `tag`, `branch`, `subdir`, `checksum`, `submodules` \
+                     or `keep-git-dir`"
                 ));
             }
         };
@@ -73,7 +74,7 @@ fn read(remote: &str, fragment: Option<&str>, query: Option<&str>) -> Result<Git
     Ok(source)
 }
 
-/// A text without the passwords in its URLs, for descriptions.
+/// Removes the passwords from all URLs in a string, for step descriptions.
 pub(super) fn without_passwords(text: &str) -> String {
     if !text.contains("://") {
         return text.to_owned();
@@ -81,7 +82,7 @@ pub(super) fn without_passwords(text: &str) -> String {
     text.split(' ').map(without_password).collect::<Vec<String>>().join(" ")
 }
 
-/// A source without the password in its URL, for the history.
+/// Removes the password from a source URL, for the image history.
 pub(super) fn without_password(source: &str) -> String {
     let Some((scheme, rest)) = source.split_once("://") else { return source.to_owned() };
     let end = rest.find(['/', '?', '#']).unwrap_or(rest.len());
@@ -98,7 +99,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn repositories_are_told_from_files_and_paths() {
+    fn repositories_are_distinguished_from_files_and_paths() {
         for source in ["https://a/b.tar.gz", "a/b", "./a.git", "a:b", "https://a/b", "git@", "github.com/a/b"] {
             assert!(repository(source).is_none(), "{source}");
         }

@@ -13,7 +13,7 @@ use crate::healthcheck::write_duration;
 use crate::image::HealthConfiguration;
 use crate::instruction::{Argument, CommandLine, Instruction, Pair};
 
-/// The order in [`StagePlan::last`].
+/// An index into [`StagePlan::last`].
 #[derive(Clone, Copy)]
 enum Single {
     Cmd,
@@ -21,7 +21,7 @@ enum Single {
     Healthcheck,
 }
 
-/// Argument names that change the scan of an image, and are no variables of commands.
+/// Arguments that control SBOM scanning and are not passed to commands.
 const NOT_FOR_COMMANDS: [&str; 2] = ["BUILDKIT_SBOM_SCAN_CONTEXT", "BUILDKIT_SBOM_SCAN_STAGE"];
 
 impl StagePlan<'_, '_> {
@@ -47,14 +47,14 @@ impl StagePlan<'_, '_> {
         self.history(text, false)
     }
 
-    /// Whether a build argument has a secret, by its name.
+    /// Whether a supplied build argument looks like a secret, judging by its name.
     pub(super) fn is_given_secret(&self, name: &str) -> bool {
         is_secret(name) && self.builder.options.arguments.contains_key(name)
     }
 
     fn check_secret(&mut self, instruction: &Instruction, keyword: &str, name: &str) {
         if is_secret(name) {
-            let message = format!("{keyword} '{name}' has the name of a secret; use `RUN --mount=type=secret`");
+            let message = format!("{keyword} '{name}' looks like a secret; use `RUN --mount=type=secret`");
             self.warn(Rule::SecretsUsedInArgOrEnv, instruction, message);
         }
     }
@@ -68,7 +68,7 @@ impl StagePlan<'_, '_> {
         let mut expanded = Vec::with_capacity(pairs.len());
         for pair in pairs {
             if pair.legacy {
-                let message = format!("Write `{keyword} {}=VALUE` in place of `{keyword} {0} VALUE`", pair.name);
+                let message = format!("Use `{keyword} {}=VALUE` instead of `{keyword} {0} VALUE`", pair.name);
                 self.warn(Rule::LegacyKeyValueFormat, instruction, message);
             }
             let name = self.expand(instruction, &pair.name)?;
@@ -99,10 +99,10 @@ impl StagePlan<'_, '_> {
         self.history(text, false)
     }
 
-    /// Only the last one of a stage counts.
+    /// Warns about a repeated instruction, since only the last one in a stage takes effect.
     fn once(&mut self, instruction: &Instruction, which: Single) {
         if let Some(span) = self.last[which as usize].replace(instruction.span) {
-            let message = format!("Only the last {} of a stage counts", instruction.command.name());
+            let message = format!("Only the last {} of a stage takes effect", instruction.command.name());
             self.builder.warn(Rule::MultipleInstructionsDisallowed, span, &instruction.comments, message);
         }
     }
@@ -113,7 +113,7 @@ impl StagePlan<'_, '_> {
             CommandLine::Shell(text) => {
                 if self.state.image.config.shell.is_empty() {
                     let message = format!(
-                        "{} runs in a shell, which does not pass on signals; use the exec form",
+                        "{} runs in a shell, which does not forward signals; use the exec form",
                         instruction.command.name()
                     );
                     self.warn(Rule::JsonArgsRecommended, instruction, message);
@@ -123,7 +123,7 @@ impl StagePlan<'_, '_> {
         }
     }
 
-    /// The command with the shell before it.
+    /// Prefixes the command with the shell.
     pub(super) fn in_shell(&self, command: String) -> Vec<String> {
         let shell = &self.state.image.config.shell;
         let default: &[&str] = if self.state.image.os == "windows" { &["cmd", "/S", "/C"] } else { &["/bin/sh", "-c"] };
@@ -138,7 +138,7 @@ impl StagePlan<'_, '_> {
         let words = self.command_line(instruction, line);
         let text = format!("CMD {}", quoted(&words));
         self.state.image.config.cmd = words;
-        // BuildKit sets it for all systems. Only Windows reads it.
+        // BuildKit sets this on all platforms, but only Windows reads it.
         self.state.image.config.args_escaped = true;
         self.history(text, false)
     }
@@ -148,7 +148,7 @@ impl StagePlan<'_, '_> {
         let words = self.command_line(instruction, line);
         let text = format!("ENTRYPOINT {}", quoted(&words));
         self.state.image.config.entrypoint = words;
-        // The command of the base image was for another program.
+        // Clear the inherited command, which was meant for a different entrypoint.
         if self.last[Single::Cmd as usize].is_none() {
             self.state.image.config.cmd.clear();
         }
@@ -183,7 +183,7 @@ impl StagePlan<'_, '_> {
     pub(super) fn expose(&mut self, instruction: &Instruction, ports: &[String]) -> Result<(), Fault> {
         let rules = Rules::arguments(self.builder.dockerfile.directives.escape);
         let mut exposed = Vec::new();
-        // Docker has them in this order in the history.
+        // Docker lists them in this order in the history.
         let mut ports = Vec::from_iter(ports);
         ports.sort();
         for written in ports {
@@ -191,8 +191,7 @@ impl StagePlan<'_, '_> {
                 let parsed =
                     parse_ports(&port).ok_or_else(|| Fault::at(written, PlanError::Port { port: port.clone() }))?;
                 if parsed.is_mapping {
-                    let message =
-                        format!("'{port}' names an address or a port of the host; only the container's port counts");
+                    let message = format!("'{port}' includes a host address or port; only the container port is used");
                     self.warn(Rule::ExposeInvalidFormat, instruction, message);
                 }
                 if parsed.protocol != parsed.protocol.to_lowercase() {
@@ -255,7 +254,7 @@ impl StagePlan<'_, '_> {
     }
 }
 
-/// Words as Go's `%q` prints them.
+/// Formats words like Go's `%q`.
 fn quoted(words: &[String]) -> String {
     let words: Vec<String> = words.iter().map(|word| format!("{word:?}")).collect();
     format!("[{}]", words.join(" "))
@@ -264,11 +263,11 @@ fn quoted(words: &[String]) -> String {
 struct Ports<'a> {
     ports: std::ops::RangeInclusive<u16>,
     protocol: &'a str,
-    /// Whether it has an address or a port of the host.
+    /// Whether it includes a host address or port.
     is_mapping: bool,
 }
 
-/// Reads `[[ADDRESS:]HOST:]PORT[-PORT][/PROTOCOL]`.
+/// Parses `[[ADDRESS:]HOST:]PORT[-PORT][/PROTOCOL]`.
 fn parse_ports(text: &str) -> Option<Ports<'_>> {
     let (before, port) = text.rsplit_once(':').map_or((None, text), |(before, port)| (Some(before), port));
     let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
@@ -292,7 +291,7 @@ fn parse_ports(text: &str) -> Option<Ports<'_>> {
     Some(Ports { ports: range(port)?, protocol, is_mapping: before.is_some() })
 }
 
-/// Whether Linux has a signal: `SIGTERM`, `TERM`, `15`, `RTMIN+3`.
+/// Whether a string names a Linux signal: `SIGTERM`, `TERM`, `15`, `RTMIN+3`.
 fn is_signal(text: &str) -> bool {
     const NAMES: [&str; 35] = [
         "ABRT", "ALRM", "BUS", "CHLD", "CLD", "CONT", "FPE", "HUP", "ILL", "INT", "IO", "IOT", "KILL", "PIPE", "POLL",

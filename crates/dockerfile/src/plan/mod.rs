@@ -1,4 +1,4 @@
-//! Pure. A Dockerfile and options to the images it needs, and then to a graph of steps.
+//! Pure. Determines the images that a Dockerfile needs, then turns it into a graph of steps.
 
 mod arguments;
 mod builder;
@@ -31,27 +31,28 @@ use crate::platform::normal;
 use crate::position::{Located, Span};
 use crate::suggest::suggest;
 
-/// The next thing to do for a build.
+/// The result of a planning pass.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Plan {
-    /// These images must be known first. Add them to the others, and plan again.
+    /// These images must be resolved first. Add them and plan again.
     Resolve(Vec<MissingImage>),
-    /// These steps make the result.
+    /// The complete build graph.
     Build(Box<Graph>),
 }
 
-/// Plans a build. The same input always gives the same plan.
+/// Plans a build deterministically.
 ///
-/// Begin without images. While the plan needs some, get their configurations and call it again: instructions of an image can need
-/// other images.
+/// Start with no images. As long as the plan asks for some, fetch their configurations and call this again, because an
+/// image's `ONBUILD` triggers may need further images.
 ///
 /// # Errors
-/// If the Dockerfile and the options do not fit, with the position.
+/// Fails with a position if the Dockerfile is invalid for these options.
 pub fn plan(dockerfile: &Dockerfile, options: &Options, images: &Images) -> Result<Plan, Located<PlanError>> {
     next(&mut Builder::new(dockerfile, options, images).map_err(whole)?)
 }
 
-/// The full names of the images that a build needs by a tag, as far as the Dockerfile alone tells. An invalid one needs none.
+/// The fully qualified names of the images that a build references by tag, as far as the Dockerfile alone shows. Empty
+/// for an invalid Dockerfile.
 #[must_use]
 pub fn base_tags(text: &[u8], options: &Options) -> BTreeSet<String> {
     let planned = Dockerfile::parse(text).ok().and_then(|dockerfile| plan(&dockerfile, options, &Images::new()).ok());
@@ -59,14 +60,14 @@ pub fn base_tags(text: &[u8], options: &Options) -> BTreeSet<String> {
     missing.into_iter().map(|missing| missing.request.reference).filter(|name| !name.contains('@')).collect()
 }
 
-/// What the checks found, also if the build is not possible.
+/// The result of the checks, available even if the build cannot be planned.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Report {
-    /// The findings, in the order of the Dockerfile.
+    /// Check warnings, in Dockerfile order.
     pub warnings: Vec<Warning>,
-    /// Why the build is not possible.
+    /// The planning error, if any.
     pub error: Option<Located<PlanError>>,
-    /// Images that must be known for the checks of variables, commands and ports.
+    /// Images that must be resolved to check variables, commands and ports.
     pub missing: Vec<MissingImage>,
 }
 
@@ -86,7 +87,7 @@ pub fn check(dockerfile: &Dockerfile, options: &Options, images: &Images) -> Rep
     Report { warnings: builder.warnings.into_iter().collect(), error, missing }
 }
 
-/// An error of the whole build.
+/// An error without a source position.
 fn whole(error: PlanError) -> Located<PlanError> {
     Located { span: Span::default(), error }
 }
@@ -142,7 +143,8 @@ fn next(builder: &mut Builder<'_>) -> Result<Plan, Located<PlanError>> {
     })))
 }
 
-/// The steps that the results need, with their new numbers. Others come from stages that are only checked, or that lend no files.
+/// Drops the steps that the results do not need, and renumbers the rest. Dropped steps come from stages that are only
+/// checked or contribute no files.
 fn only_needed(nodes: Vec<Node>, results: &mut [BuildResult]) -> Vec<Node> {
     let mut needed = vec![false; nodes.len()];
     for root in results.iter().filter_map(|result| result.root) {

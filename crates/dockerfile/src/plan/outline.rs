@@ -19,13 +19,11 @@ use crate::position::{Located, Span};
 pub struct Outline {
     /// The name of the stage.
     pub name: Option<String>,
-    /// Its comment.
+    /// The description from its comment.
     pub description: Option<String>,
-    /// The build arguments, in the order of the Dockerfile.
+    /// The build arguments, in Dockerfile order.
     pub arguments: Vec<Parameter>,
-    /// The secrets.
     pub secrets: Vec<Needed>,
-    /// The SSH agents.
     pub agents: Vec<Needed>,
 }
 
@@ -34,29 +32,27 @@ pub struct Outline {
 pub struct Parameter {
     /// The position of its `ARG`.
     pub span: Span,
-    /// The name.
     pub name: String,
-    /// The value: the given one, or the default.
+    /// The supplied value, or the default.
     pub value: Option<String>,
-    /// Its comment.
+    /// The description from its comment.
     pub description: Option<String>,
 }
 
 /// A secret or an SSH agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Needed {
-    /// The position of the first `RUN` with it.
+    /// The position of the first `RUN` that uses it.
     pub span: Span,
-    /// The name.
     pub name: String,
-    /// Whether a step fails without it.
+    /// Whether the step fails if it is missing.
     pub required: bool,
 }
 
-/// Finds the parameters of a target and of the stages that it needs.
+/// Finds the parameters of a target and the stages it depends on.
 ///
 /// # Errors
-/// If the Dockerfile and the options do not fit, with the position.
+/// Fails with a position if the Dockerfile is invalid for these options.
 pub fn outline(dockerfile: &Dockerfile, options: &Options) -> Result<Outline, Located<PlanError>> {
     let images = Images::new();
     let mut builder = Builder::new(dockerfile, options, &images).map_err(whole)?;
@@ -73,7 +69,7 @@ pub fn outline(dockerfile: &Dockerfile, options: &Options) -> Result<Outline, Lo
                 Command::Arg(_) => found.of_stage(instruction),
                 Command::Run(run) => {
                     for text in &run.mounts {
-                        // A build says what is wrong with a mount.
+                        // Skip invalid mounts. The build reports them.
                         let Ok(options) = mount::parse::<MountError>(text, |value| Ok(value.to_owned())) else {
                             continue;
                         };
@@ -106,7 +102,7 @@ pub fn outline(dockerfile: &Dockerfile, options: &Options) -> Result<Outline, Lo
     })
 }
 
-/// The build arguments so far.
+/// The build arguments collected so far.
 struct Found<'a> {
     dockerfile: &'a Dockerfile,
     options: &'a Options,
@@ -115,11 +111,11 @@ struct Found<'a> {
 }
 
 impl Found<'_> {
-    /// Those in a `FROM`.
+    /// Collects the arguments used in a `FROM`.
     fn of_base(&mut self, stage: &Stage) {
         let rules = Rules::arguments(self.dockerfile.directives.escape);
         for text in std::iter::once(&stage.base).chain(&stage.platform) {
-            // `Stages` has refused texts that cannot be expanded.
+            // `Stages` has already rejected strings that cannot be expanded.
             let expanded = expand(text, rules, &|name| self.globals.get(name)).unwrap_or_default();
             for name in &expanded.used {
                 self.global(name);
@@ -127,7 +123,7 @@ impl Found<'_> {
         }
     }
 
-    /// Adds an argument that is declared before the first `FROM`. False if there is none.
+    /// Adds an argument declared before the first `FROM`. Returns false if there is no such argument.
     fn global(&mut self, name: &str) -> bool {
         let declared = self.dockerfile.arguments.iter().rfind(|instruction| declares(instruction, name));
         let Some(declared) = declared else { return false };
@@ -141,7 +137,7 @@ impl Found<'_> {
             let given = self.options.arguments.get(&argument.name);
             match &argument.default {
                 None if self.global(&argument.name) => {}
-                // A platform argument is no parameter.
+                // Built-in platform arguments are not parameters.
                 None if self.globals.get(&argument.name).is_some() => {}
                 default => self.add(instruction, &argument.name, given.or(default.as_ref()).cloned()),
             }
@@ -178,7 +174,7 @@ mod tests {
         outline(&Dockerfile::parse(TEXT.as_bytes()).unwrap(), &options).unwrap()
     }
 
-    /// As Docker 28.5 shows them.
+    /// The expected output matches Docker 28.5.
     #[test]
     fn targets_have_their_parameters() {
         let all = outlined(None);

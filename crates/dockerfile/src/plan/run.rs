@@ -13,7 +13,7 @@ use crate::mount::{self, Kind, MountError, MountOptions};
 use crate::paths::{absolute, clean, file_name};
 use crate::words::quoted_words;
 
-/// Where the shell finds a here-document with its own interpreter.
+/// The directory for here-documents with a shebang line.
 const SCRIPTS: &str = "/dev/pipes";
 
 impl StagePlan<'_, '_> {
@@ -61,7 +61,7 @@ impl StagePlan<'_, '_> {
         self.history(text, true)
     }
 
-    /// The program with its arguments, and the file that it may be.
+    /// The program and its arguments, plus the script file if there is one.
     fn command(&self, run: &Run) -> (Vec<String>, Option<File>) {
         let text = match &run.line {
             CommandLine::Exec(words) => return (words.clone(), None),
@@ -74,7 +74,7 @@ impl StagePlan<'_, '_> {
                 if !content.starts_with("#!") || self.state.image.os == "windows" {
                     return (self.in_shell(content), None);
                 }
-                // A path in the name would leave the directory.
+                // Use only the file name, so that it cannot escape the directory.
                 let name = file_name(&clean(&document.name)).to_owned();
                 (self.in_shell(format!("{SCRIPTS}/{name}")), Some(File { name, content }))
             }
@@ -88,7 +88,7 @@ impl StagePlan<'_, '_> {
         }
     }
 
-    /// The instruction with its variables. Those from secrets are stars.
+    /// The instruction with variables expanded, and values from secrets masked with asterisks.
     fn shown_command(&mut self, instruction: &Instruction, run: &Run, secrets: &[String]) -> Result<String, Fault> {
         let environment = &self.state.environment;
         let lookup = |name: &str| {
@@ -186,7 +186,7 @@ impl StagePlan<'_, '_> {
     }
 }
 
-/// Whether a command is nothing but a here-document.
+/// Whether a command consists only of a here-document.
 fn is_document(command: &str) -> bool {
     let found = heredocs_of(command);
     let start = command.trim_start().trim_start_matches(|letter: char| letter.is_ascii_digit());

@@ -1,4 +1,4 @@
-//! Pure. What each stage begins with, which stages the target needs, and which images these need.
+//! Pure. Resolves each stage's base, the stages that the target needs, and the images that they need.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,15 +17,14 @@ use crate::platform::{normal, parse_platform};
 use crate::position::{Located, Span};
 use crate::suggest::suggest;
 
-/// The most bytes of all `ONBUILD` instructions. Many stages can have the same base.
+/// Maximum total size of `ONBUILD` triggers, since many stages can share a base.
 const MOST_TRIGGER_BYTES: usize = 16 << 20;
 
 /// Where files come from.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Source {
-    /// Nothing.
     Scratch,
-    /// A stage above.
+    /// An earlier stage.
     Stage(usize),
     Image(ImageRequest),
     /// A named context.
@@ -47,13 +46,13 @@ pub(super) struct Stages {
     pub target_platform: Platform,
 }
 
-/// The part of the stages that the target needs.
+/// The subset of stages that the target needs.
 #[derive(Default)]
 pub(super) struct Selection {
     pub stages: BTreeSet<usize>,
     /// The `ONBUILD` instructions of the bases.
     pub triggers: BTreeMap<usize, Vec<Instruction>>,
-    /// Images that are not known yet.
+    /// Images that are not resolved yet.
     pub missing: BTreeMap<ImageRequest, Span>,
 }
 
@@ -107,7 +106,7 @@ impl Stages {
             return Ok(Base { source: Source::Stage(above), platform, replaced: false });
         }
         if lower == "scratch" {
-            // It has no files for another platform.
+            // Its files do not depend on the platform.
             let platform = self.target_platform.clone();
             return Ok(Base { source: Source::Scratch, platform, replaced: false });
         }
@@ -115,7 +114,7 @@ impl Stages {
         Ok(Base { source, platform, replaced: false })
     }
 
-    /// What `--from` and `from=` name in the stage `current`.
+    /// Resolves a `--from` or `from=` value in the stage `current`.
     pub(super) fn source(
         &self,
         builder: &Builder<'_>,
@@ -145,7 +144,8 @@ impl Stages {
         external(builder, name, &self.target_platform)
     }
 
-    /// The stages that the target needs. `ONBUILD` instructions of images can need more images, so this may take several rounds.
+    /// Selects the stages that the target needs. `ONBUILD` triggers may need more images, so this can take several
+    /// passes.
     pub(super) fn select(&self, builder: &Builder<'_>) -> Result<Selection> {
         let mut selection = Selection::default();
         let mut next = vec![self.target];
@@ -216,7 +216,7 @@ pub(super) fn source_names(command: &Command) -> Vec<String> {
     }
 }
 
-/// The `ONBUILD` instructions that a stage begins with. Those of a stage are for the next one only.
+/// The `ONBUILD` triggers that run at the start of a stage. A stage's triggers apply only to its direct children.
 fn triggers(builder: &Builder<'_>, base: &Base) -> std::result::Result<Vec<String>, PlanError> {
     Ok(match &base.source {
         Source::Scratch | Source::Files(_) => Vec::new(),
@@ -267,7 +267,7 @@ fn context_source(name: &str, context: &NamedContext, platform: &Platform) -> st
     })
 }
 
-/// The named context with this name. `alpine` and `docker.io/library/alpine:latest` are equal.
+/// Looks up a named context. `alpine` and `docker.io/library/alpine:latest` are equivalent.
 fn named_context<'a>(builder: &Builder<'a>, name: &str) -> Option<(&'a str, &'a NamedContext)> {
     let contexts = &builder.options.contexts;
     let reference = name.parse::<Reference>().ok();
@@ -277,7 +277,7 @@ fn named_context<'a>(builder: &Builder<'a>, name: &str) -> Option<(&'a str, &'a 
     contexts.iter().find(|(known, _)| equal(known)).map(|(known, context)| (known.as_str(), context))
 }
 
-/// An argument that an undefined variable of `FROM` probably means.
+/// Suggests an argument for an undefined variable in `FROM`.
 fn similar_argument(globals: &Globals, expanded: &Expansion) -> Option<String> {
     let mut undefined = expanded.undefined.iter().filter(|name| !globals.unset.contains(name)).take(10);
     undefined.find_map(|name| suggest(name, globals.names().take(1000)))
@@ -318,7 +318,7 @@ fn check_platform(
     let name = stage.name.as_deref().unwrap_or_default();
     let named = name.contains(&platform.os) || name.contains(&platform.architecture);
     if !written.contains('$') && !named {
-        let message = format!("`--platform={written}` is the same for all builds; use a variable");
+        let message = format!("`--platform={written}` is a constant; use a variable");
         builder.warn(Rule::FromPlatformFlagConstDisallowed, span, &stage.comments, message);
     }
 }

@@ -18,19 +18,19 @@ use crate::options::NoCache;
 use crate::position::{Located, Span};
 use crate::suggest::suggest;
 
-/// The most bytes of the variables of a stage. The kernel accepts little more.
+/// Maximum size of a stage's environment, just below the kernel's limit.
 pub(super) const MOST_ENVIRONMENT: usize = 1 << 20;
-/// Where programs are, if the base image does not say it.
+/// The default `PATH`, used if the base image does not set one.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Programs that read the history of images know this text, and the form of the entries that it stands for.
+/// Tools that parse image history recognize this comment and the entry format that it implies.
 const HISTORY_COMMENT: &str = "buildkit.dockerfile.v0";
 
-/// What the instructions of a stage have made so far.
+/// The accumulated state of a stage.
 #[derive(Debug, Clone)]
 pub(super) struct State {
     pub root: Option<NodeId>,
     pub layers: Vec<NodeId>,
-    /// The variables of commands: those of the image, and build arguments.
+    /// The environment for commands: the image's variables plus build arguments.
     pub environment: IndexMap<String, String>,
     environment_bytes: usize,
     /// The variables of the image.
@@ -75,7 +75,7 @@ impl State {
         Self::new(root, image, platform)
     }
 
-    /// Sets a variable of commands, and perhaps of the image.
+    /// Sets a variable for commands and, with `in_image`, in the image.
     pub(super) fn set(&mut self, name: &str, value: &str, in_image: bool) -> Result<(), PlanError> {
         if in_image {
             self.image_environment.insert(name.to_owned(), value.to_owned());
@@ -88,7 +88,7 @@ impl State {
         if self.environment_bytes > MOST_ENVIRONMENT { Err(PlanError::Environment) } else { Ok(()) }
     }
 
-    /// About how many bytes a copy takes.
+    /// Approximate size of a clone in bytes.
     fn size(&self) -> usize {
         let history = self.image.history.iter().map(|step| step.created_by.as_ref().map_or(0, String::len) + 100);
         let config = &self.image.config;
@@ -100,7 +100,7 @@ impl State {
             + self.layers.len() * 8
     }
 
-    /// The configuration with its variables.
+    /// The image configuration, including its environment.
     fn configuration(&self) -> ImageConfiguration {
         let mut image = self.image.clone();
         image.config.env = self.image_environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
@@ -115,7 +115,7 @@ pub(super) struct Planned {
     pub configuration: ImageConfiguration,
 }
 
-/// Plans the selected stages. Each comes after those that it needs.
+/// Plans the selected stages in dependency order.
 pub(super) fn plan_stages(
     builder: &mut Builder<'_>,
     globals: &Globals,
@@ -147,7 +147,7 @@ pub(super) fn plan_stages(
     Ok(Planned { root: target.root, configuration: target.configuration(), layers: target.layers })
 }
 
-/// An error and the word that it is about.
+/// An error and the word it refers to.
 pub(super) struct Fault {
     word: String,
     error: PlanError,
@@ -170,13 +170,13 @@ impl Fault {
         Self { word: word.to_owned(), error: error.into() }
     }
 
-    /// The place of an error that has none.
+    /// Sets the error's location if it has none.
     pub(super) fn or_at(self, word: &str) -> Self {
         if self.word.is_empty() { Self { word: word.to_owned(), ..self } } else { self }
     }
 }
 
-/// A stage while it is planned.
+/// A stage being planned.
 pub(super) struct StagePlan<'a, 'b> {
     pub builder: &'b mut Builder<'a>,
     pub globals: &'b Globals,
@@ -224,7 +224,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
             Source::Stage(above) => {
                 let above = done.get(*above).and_then(Option::as_ref).ok_or(PlanError::TooLarge)?;
                 let mut state = above.clone();
-                // An `ARG` hides an `ENV` of its name only in its own stage.
+                // An `ARG` shadows an `ENV` of the same name only within its own stage.
                 for (name, value) in &above.image_environment {
                     state.set(name, value, false)?;
                 }
@@ -247,7 +247,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
                 let known = builder.images.get(request).map(|image| image.configuration.clone());
                 let image = known.unwrap_or_else(|| ImageConfiguration::empty(&platform));
                 if (&image.os, &image.architecture) != (&platform.os, &platform.architecture) {
-                    let message = format!("{} is for {}, and the build needs {platform}", stage.base, image.platform());
+                    let message = format!("{} is for {}, but the build needs {platform}", stage.base, image.platform());
                     builder.warn(Rule::InvalidBaseImagePlatform, stage.span, &stage.comments, message);
                 }
                 let prefix = builder.platform_prefix(&platform);
@@ -335,7 +335,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
         }
     }
 
-    /// The next step's text for progress: the instruction with its variables.
+    /// The next step's progress label: the instruction with variables expanded.
     pub(super) fn describe_source(&mut self, instruction: &Instruction) -> Result<String, Fault> {
         let environment = &self.state.environment;
         let rules = Rules::description(self.builder.dockerfile.directives.escape);
@@ -344,7 +344,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
         Ok(self.describe(&without_passwords(&text)))
     }
 
-    /// The next step's text for progress.
+    /// The next step's progress label.
     pub(super) fn describe(&mut self, text: &str) -> String {
         self.step += 1;
         let mut platform = self.builder.platform_prefix(&self.state.platform);
@@ -381,7 +381,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
         Ok(())
     }
 
-    /// The files of a source. `path` is what is needed of them.
+    /// The node for a source's files. `path` is the part that is needed.
     pub(super) fn files(&mut self, source: &Source, path: &str, span: Span) -> Result<Option<NodeId>, Fault> {
         Ok(match source {
             Source::Scratch => None,
@@ -391,7 +391,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
         })
     }
 
-    /// `WORKDIR` makes the directory, too.
+    /// `WORKDIR` also creates the directory.
     fn workdir(&mut self, instruction: &Instruction, path: &str) -> Result<(), Fault> {
         let path = self.expand(instruction, path)?;
         if !self.state.has_directory && !path.starts_with('/') {
@@ -399,7 +399,7 @@ impl<'a, 'b> StagePlan<'a, 'b> {
             self.warn(Rule::WorkdirRelativePath, instruction, message);
         }
         self.state.has_directory = true;
-        // As in Docker, the configuration has an absolute path as it is written.
+        // As in Docker, an absolute path is stored as written.
         let current = &mut self.state.image.config.working_dir;
         if path.starts_with('/') {
             *current = path;
@@ -437,7 +437,7 @@ fn context_layer(builder: &mut Builder<'_>, name: &str, about: About) -> Result<
     builder.add(Step::Copy(step), inputs, about)
 }
 
-/// The text with its variables, or as it is written if that fails.
+/// Expands variables for display, falling back to the raw string on error.
 pub(super) fn shown<'a>(text: &'a str, rules: Rules, lookup: Lookup<'a>) -> String {
     expand(text, rules, lookup).map_or_else(|_| text.to_owned(), |expanded| expanded.text)
 }

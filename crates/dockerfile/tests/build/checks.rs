@@ -1,4 +1,4 @@
-//! The checks: what each finds, and what it accepts.
+//! Tests what each check reports and what it accepts.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use stack_dockerfile::{Checks, Dockerfile, Ignore, Images, Options, check};
 
 use crate::{build, host};
 
-/// The findings as `LINE NAME`.
+/// The warnings, formatted as `LINE NAME`.
 fn findings(text: &str, options: &Options) -> String {
     let graph = build(text, options).unwrap();
     let lines: Vec<String> =
@@ -15,7 +15,7 @@ fn findings(text: &str, options: &Options) -> String {
 }
 
 #[test]
-fn each_check_finds_its_subject() {
+fn each_check_reports_its_violations() {
     let mut options = Options::new(host());
     options.ignore = Some(Ignore::parse(b"*.log\ntmp").unwrap());
     options.checks = Some(Checks::parse("experimental=all").unwrap());
@@ -90,7 +90,7 @@ fn options_choose_checks_and_stages() {
     let mut options = Options::new(host());
     assert_eq!(findings("# check=skip=FromAsCasing\nFROM a as b", &options), "");
     assert_eq!(findings("# check=skip=all\nFROM a as B", &options), "");
-    // Experimental checks run on request only.
+    // Experimental checks are opt-in.
     assert_eq!(findings("# about\nFROM a AS b", &options), "");
     options.all_stages = true;
     assert_eq!(findings("FROM a AS b\nWORKDIR c\nFROM a", &options), "2 WorkdirRelativePath");
@@ -106,7 +106,7 @@ fn messages_show_the_place() {
 }
 
 #[test]
-fn a_report_has_findings_also_of_a_failed_build() {
+fn report_includes_warnings_of_a_failed_build() {
     let report = |text: &str| {
         let dockerfile = Dockerfile::parse(text.as_bytes()).unwrap();
         check(&dockerfile, &Options::new(host()), &Images::new())
@@ -114,7 +114,7 @@ fn a_report_has_findings_also_of_a_failed_build() {
     let failed = report("FROM scratch AS B\nENV A=$C\nFROM scratch\nEXPOSE x\n");
     let names: Vec<&str> = failed.warnings.iter().map(|warning| warning.rule.name()).collect();
     assert_eq!(names, ["StageNameCasing", "UndefinedVar"]);
-    assert_eq!(failed.error.unwrap().to_string(), "line 4: `x` is no port; one is `80`, `80/udp` or `8000-8010`");
+    assert_eq!(failed.error.unwrap().to_string(), "line 4: `x` is not a valid port; use `80`, `80/udp` or `8000-8010`");
     let unknown = report("FROM a as b\n");
     assert_eq!((unknown.warnings.len(), unknown.missing.len(), unknown.error), (1, 1, None));
 }

@@ -1,4 +1,4 @@
-//! Graphs of Dockerfiles as people write them.
+//! Graphs of realistic Dockerfiles.
 
 use std::fmt::Write as _;
 
@@ -204,7 +204,7 @@ fn equal_steps_have_equal_definitions() {
 }
 
 #[test]
-fn secrets_are_nowhere_but_in_the_step() {
+fn secrets_appear_only_in_the_step() {
     let mut options = Options::new(host());
     options.arguments.insert("API_TOKEN".to_owned(), "hunter22".to_owned());
     options.arguments.insert("HTTP_PROXY".to_owned(), "http://me:pass@proxy".to_owned());
@@ -219,7 +219,7 @@ fn secrets_are_nowhere_but_in_the_step() {
     let history = serde_json::to_string(&graph.results[0].configuration.history).unwrap();
     assert!(!history.contains("hunter22") && history.contains("API_TOKEN=****"), "{history}");
     assert_eq!(graph.proxy, ["HTTP_PROXY=http://me:pass@proxy", "http_proxy=http://me:pass@proxy"]);
-    // Another secret is another step.
+    // A different secret changes the step's key.
     options.arguments.insert("API_TOKEN".to_owned(), "hunter23".to_owned());
     assert_ne!(build(text, &options).unwrap().nodes[1].digest, graph.nodes[1].digest);
 }
@@ -237,9 +237,9 @@ fn targets_and_the_cache() {
     assert_eq!(build(text, &options).unwrap_err(), "the Dockerfile has no stage `tow`; did you mean `two`?");
 }
 
-/// Editors and shells save the same file with other line ends, white space and encodings.
+/// The same file may be saved with different line endings, whitespace and encodings.
 #[test]
-fn a_file_is_the_same_however_it_is_saved() {
+fn encoding_and_line_endings_do_not_affect_the_graph() {
     let text = "# escape=\\\nARG TAG=1\nFROM alpine:$TAG AS build\nENV A=\"b c\" \\\n    D=e\nRUN <<EOF\nmake\n\n  all\nEOF\n\nCOPY a b /c/\nRUN x && \\\n  # comment\n  y\n";
     let digests = |bytes: &[u8]| {
         let dockerfile = Dockerfile::parse(bytes).unwrap();
@@ -283,7 +283,7 @@ fn only_needed_steps_are_in_the_graph() {
 }
 
 #[test]
-fn missing_images_have_a_place() {
+fn missing_images_have_a_position() {
     let text =
         "# one is a stage\nFROM golang AS builder\n# A is an argument\nARG A\nFROM alpine\nCOPY --from=bulider a b\n";
     let dockerfile = Dockerfile::parse(text.as_bytes()).unwrap();

@@ -1,4 +1,4 @@
-//! Each instruction and flag: what it makes, or why it is refused.
+//! Tests the effect of each instruction and flag, and their error messages.
 
 use std::fmt::Write as _;
 
@@ -6,7 +6,7 @@ use stack_dockerfile::{Dockerfile, Options, Step};
 
 use crate::{build, host};
 
-/// The last entry of the history, or the message.
+/// The last history entry, or the error message.
 fn made(instructions: &str) -> String {
     let text = format!("FROM scratch AS first\nFROM alpine\nWORKDIR /app\nENV V=1 S='a b'\n{instructions}");
     match build(&text, &Options::new(host())) {
@@ -42,20 +42,20 @@ fn env_and_label() {
         ("ENV A=${B:-$S}", "ENV A=a b"),
         ("env A=b", "ENV A=b"),
         ("ENV A=b \\\n  # comment\n  C=d", "ENV A=b C=d"),
-        ("ENV A=b C", "error: `C` has no `=`; pairs are written `NAME=VALUE`, and values with spaces need quotes"),
+        ("ENV A=b C", "error: `C` has no `=`; use `NAME=VALUE`, and quote values that contain spaces"),
         ("ENV =b", "error: `=b` has no name before the `=`"),
-        ("ENV", "error: the form is `ENV NAME=VALUE...`"),
-        ("ENV A", "error: the form is `ENV NAME=VALUE...`"),
-        ("ENV A='b", "error: the quote ' has no end"),
+        ("ENV", "error: expected `ENV NAME=VALUE...`"),
+        ("ENV A", "error: expected `ENV NAME=VALUE...`"),
+        ("ENV A='b", "error: unterminated quote '"),
         ("ENV A=\"${B:?set it}\"", "error: B: set it"),
-        ("ENV A=${V", "error: `${` has no `}`"),
+        ("ENV A=${V", "error: `${` has no closing `}`"),
         ("ENV --x A=b", "error: `ENV` has no flag `--x`"),
         ("LABEL a.b=c", "LABEL a.b=c"),
         ("LABEL \"a b\"=c d=\"e f\"", "LABEL a b=c d=e f"),
         ("LABEL a=\"b\\\nc\"", "LABEL a=bc"),
         ("LABEL a=$V", "LABEL a=1"),
         ("LABEL a b", "LABEL a=b"),
-        ("LABEL", "error: the form is `LABEL NAME=VALUE...`"),
+        ("LABEL", "error: expected `LABEL NAME=VALUE...`"),
     ]);
 }
 
@@ -72,9 +72,9 @@ fn arg() {
         ("ARG TARGETSTAGE", "ARG TARGETSTAGE=default"),
         ("ARG A=1\nENV B=$A", "ENV B=1"),
         ("ARG A=1\nENV A=2\nENV B=$A", "ENV B=2"),
-        ("ARG", "error: the form is `ARG NAME[=DEFAULT]...`"),
+        ("ARG", "error: expected `ARG NAME[=DEFAULT]...`"),
         ("ARG =1", "error: `=1` has no name before the `=`"),
-        ("ARG A=\"", "error: the quote \" has no end"),
+        ("ARG A=\"", "error: unterminated quote \""),
     ]);
 }
 
@@ -90,7 +90,7 @@ fn commands_of_the_image() {
         ("CMD [ \"$V\" ] && y", "CMD [\"/bin/sh\" \"-c\" \"[ \\\"$V\\\" ] && y\"]"),
         ("CMD []", "CMD []"),
         ("CMD", "CMD []"),
-        ("CMD [\"a\", 1]", "error: the exec form is an array of strings: [\"program\", \"argument\"]"),
+        ("CMD [\"a\", 1]", "error: the exec form must be an array of strings: [\"program\", \"argument\"]"),
         ("SHELL [\"/bin/bash\", \"-c\"]\nCMD a", "CMD [\"/bin/bash\" \"-c\" \"a\"]"),
         ("ENTRYPOINT [\"a\"]", "ENTRYPOINT [\"a\"]"),
         ("ENTRYPOINT a b", "ENTRYPOINT [\"/bin/sh\" \"-c\" \"a b\"]"),
@@ -115,33 +115,33 @@ fn ports_volumes_and_users() {
         ("EXPOSE [::1]:8080:80", "EXPOSE [80/tcp]"),
         ("ENV P='80 81'\nEXPOSE $P", "EXPOSE [80/tcp 81/tcp]"),
         ("EXPOSE $NONE", "EXPOSE []"),
-        ("EXPOSE", "error: the form is `EXPOSE PORT[/PROTOCOL]...`"),
-        ("EXPOSE web", "error: `web` is no port; one is `80`, `80/udp` or `8000-8010`"),
-        ("EXPOSE 80/http", "error: `80/http` is no port; one is `80`, `80/udp` or `8000-8010`"),
-        ("EXPOSE 70000", "error: `70000` is no port; one is `80`, `80/udp` or `8000-8010`"),
-        ("EXPOSE 81-80", "error: `81-80` is no port; one is `80`, `80/udp` or `8000-8010`"),
-        ("EXPOSE x:80:80", "error: `x:80:80` is no port; one is `80`, `80/udp` or `8000-8010`"),
+        ("EXPOSE", "error: expected `EXPOSE PORT[/PROTOCOL]...`"),
+        ("EXPOSE web", "error: `web` is not a valid port; use `80`, `80/udp` or `8000-8010`"),
+        ("EXPOSE 80/http", "error: `80/http` is not a valid port; use `80`, `80/udp` or `8000-8010`"),
+        ("EXPOSE 70000", "error: `70000` is not a valid port; use `80`, `80/udp` or `8000-8010`"),
+        ("EXPOSE 81-80", "error: `81-80` is not a valid port; use `80`, `80/udp` or `8000-8010`"),
+        ("EXPOSE x:80:80", "error: `x:80:80` is not a valid port; use `80`, `80/udp` or `8000-8010`"),
         ("VOLUME /a", "VOLUME [/a]"),
         ("VOLUME /a /b", "VOLUME [/a /b]"),
         ("VOLUME [\"/a b\", \"/c\"]", "VOLUME [/a b /c]"),
         ("VOLUME /$V", "VOLUME [/1]"),
-        ("VOLUME", "error: the form is `VOLUME DIRECTORY...`"),
-        ("VOLUME [\"\"]", "error: the form is `VOLUME DIRECTORY...`"),
+        ("VOLUME", "error: expected `VOLUME DIRECTORY...`"),
+        ("VOLUME [\"\"]", "error: expected `VOLUME DIRECTORY...`"),
         ("VOLUME $NONE", "error: `VOLUME` is empty after its variables are expanded"),
         ("USER a", "USER a"),
         ("USER 1000:1000", "USER 1000:1000"),
         ("USER u$V", "USER u1"),
-        ("USER", "error: the form is `USER USER[:GROUP]`"),
+        ("USER", "error: expected `USER USER[:GROUP]`"),
         ("USER $NONE", "USER "),
         ("MAINTAINER me <me@example.org>", "MAINTAINER me <me@example.org>"),
-        ("MAINTAINER", "error: the form is `MAINTAINER NAME`"),
+        ("MAINTAINER", "error: expected `MAINTAINER NAME`"),
         ("STOPSIGNAL SIGTERM", "STOPSIGNAL SIGTERM"),
         ("STOPSIGNAL quit", "STOPSIGNAL quit"),
         ("STOPSIGNAL 9", "STOPSIGNAL 9"),
         ("STOPSIGNAL SIGRTMIN+3", "STOPSIGNAL SIGRTMIN+3"),
-        ("STOPSIGNAL 0", "error: there is no signal `0`; one is `SIGTERM`, `TERM` or `15`"),
-        ("STOPSIGNAL SIGNOTHING", "error: there is no signal `SIGNOTHING`; one is `SIGTERM`, `TERM` or `15`"),
-        ("STOPSIGNAL", "error: the form is `STOPSIGNAL SIGNAL`"),
+        ("STOPSIGNAL 0", "error: unknown signal `0`; use a form like `SIGTERM`, `TERM` or `15`"),
+        ("STOPSIGNAL SIGNOTHING", "error: unknown signal `SIGNOTHING`; use a form like `SIGTERM`, `TERM` or `15`"),
+        ("STOPSIGNAL", "error: expected `STOPSIGNAL SIGNAL`"),
     ]);
 }
 
@@ -156,14 +156,14 @@ fn workdir() {
         ("WORKDIR /a b/", "WORKDIR /a b/"),
         ("WORKDIR /$V/$UNSET/c", "WORKDIR /1//c"),
         ("WORKDIR \"/a b\"", "WORKDIR /a b"),
-        ("WORKDIR", "error: the form is `WORKDIR DIRECTORY`"),
+        ("WORKDIR", "error: expected `WORKDIR DIRECTORY`"),
         ("WORKDIR $NONE", "WORKDIR /app"),
     ]);
 }
 
 #[test]
 fn healthcheck_and_onbuild() {
-    let form = "error: the form is `HEALTHCHECK [--interval=30s] [--timeout=30s] [--start-period=0s] [--start-interval=5s] [--retries=3] CMD COMMAND, or HEALTHCHECK NONE`";
+    let form = "error: expected `HEALTHCHECK [--interval=30s] [--timeout=30s] [--start-period=0s] [--start-interval=5s] [--retries=3] CMD COMMAND, or HEALTHCHECK NONE`";
     check(&[
         (
             "HEALTHCHECK NONE",
@@ -183,21 +183,21 @@ fn healthcheck_and_onbuild() {
         ("HEALTHCHECK NONE x", form),
         (
             "HEALTHCHECK --interval=1 CMD x",
-            "error: `--interval=1` is not possible; it takes a duration of at least 1ms, such as `1m30s`",
+            "error: invalid `--interval=1`; expected a duration of at least 1ms, such as `1m30s`",
         ),
         (
             "HEALTHCHECK --interval=1us CMD x",
-            "error: `--interval=1us` is not possible; it takes a duration of at least 1ms, such as `1m30s`",
+            "error: invalid `--interval=1us`; expected a duration of at least 1ms, such as `1m30s`",
         ),
-        ("HEALTHCHECK --retries=-1 CMD x", "error: `--retries=-1` is not possible; it takes a number"),
+        ("HEALTHCHECK --retries=-1 CMD x", "error: invalid `--retries=-1`; expected a number"),
         ("HEALTHCHECK --retrys=1 CMD x", "error: `HEALTHCHECK` has no flag `--retrys`; did you mean `--retries`?"),
         ("ONBUILD RUN make", "ENV V=1 S=a b"),
-        ("ONBUILD", "error: the form is `ONBUILD INSTRUCTION`"),
+        ("ONBUILD", "error: expected `ONBUILD INSTRUCTION`"),
         ("ONBUILD ONBUILD RUN x", "error: `ONBUILD` cannot follow `ONBUILD`"),
         ("ONBUILD FROM x", "error: `FROM` cannot follow `ONBUILD`"),
         ("ONBUILD maintainer x", "error: `MAINTAINER` cannot follow `ONBUILD`"),
-        ("ONBUILD RUNN x", "error: there is no instruction `RUNN`; did you mean `RUN`?"),
-        ("ONBUILD COPY x", "error: the form is `COPY [FLAGS] SOURCE... DESTINATION`"),
+        ("ONBUILD RUNN x", "error: unknown instruction `RUNN`; did you mean `RUN`?"),
+        ("ONBUILD COPY x", "error: expected `COPY [FLAGS] SOURCE... DESTINATION`"),
     ]);
 }
 
@@ -219,41 +219,44 @@ fn run() {
         ("RUN --device=nvidia.com/gpu=all,required make", "RUN /bin/sh -c make # buildkit"),
         (
             "RUN --device=,x make",
-            "error: `--device=,x` is not possible; it takes the name of a device, and perhaps `,required`",
+            "error: invalid `--device=,x`; expected a device name, optionally followed by `,required`",
         ),
         ("RUN --network=none make", "RUN /bin/sh -c make # buildkit"),
         ("RUN --security=insecure make", "RUN /bin/sh -c make # buildkit"),
         ("RUN -- --make", "RUN /bin/sh -c --make # buildkit"),
-        ("RUN", "error: the form is `RUN COMMAND`"),
-        ("RUN []", "error: the form is `RUN COMMAND`"),
-        ("RUN --network=nat make", "error: `--network=nat` is not possible; it takes `default`, `none` or `host`"),
-        ("RUN --security=x make", "error: `--security=x` is not possible; it takes `sandbox` or `insecure`"),
-        ("RUN --network=none --network=host make", "error: the flag `--network` is there twice"),
+        ("RUN", "error: expected `RUN COMMAND`"),
+        ("RUN []", "error: expected `RUN COMMAND`"),
+        ("RUN --network=nat make", "error: invalid `--network=nat`; expected `default`, `none` or `host`"),
+        ("RUN --security=x make", "error: invalid `--security=x`; expected `sandbox` or `insecure`"),
+        ("RUN --network=none --network=host make", "error: duplicate flag `--network`"),
         ("RUN --network make", "error: the flag `--network` needs a value: `--network=VALUE`"),
         ("RUN --mounts=x make", "error: `RUN` has no flag `--mounts`; did you mean `--mount`?"),
-        ("RUN <<EOF\na", "error: the here-document has no end: a line with only `EOF`"),
+        ("RUN <<EOF\na", "error: unterminated here-document: expected a line with only `EOF`"),
         (
             "RUN <<EOF\na\nEOF \n",
-            "error: the here-document has no end: a line with only `EOF`; line 7 has white space beside it",
+            "error: unterminated here-document: expected a line with only `EOF`; line 7 has extra whitespace around it",
         ),
-        ("RUN a\0b", "error: this line has a NUL character; remove it"),
+        ("RUN a\0b", "error: this line contains a NUL character; remove it"),
         ("RUN --mount=type=cache make", "RUN /bin/sh -c make # buildkit"),
         ("WORKDIR /\nRUN --mount=type=cache make", "error: the target of a mount cannot be `/`"),
         (
             "RUN --mount=type=bind,from=$V,target=/x make",
-            "error: `$V` has a variable, and `from` takes none; name a stage with `FROM $V AS NAME`, and use that name",
+            "error: `$V` contains a variable, which `from` does not support; name a stage with `FROM $V AS NAME`, and use that name",
         ),
-        ("RUN --mount=type=bind,from=9,target=/x make", "error: there is no stage 9; the Dockerfile has 2, from 0"),
+        (
+            "RUN --mount=type=bind,from=9,target=/x make",
+            "error: there is no stage 9; the Dockerfile has 2, numbered from 0",
+        ),
         (
             "RUN --mount=type=bind,from=1,target=/x make",
-            "error: the stage `1` is not ready here; stages use stages above them",
+            "error: the stage `1` is not available here; a stage can only use earlier stages",
         ),
     ]);
 }
 
 #[test]
 fn copy_and_add() {
-    let form = "error: the form is `COPY [FLAGS] SOURCE... DESTINATION`";
+    let form = "error: expected `COPY [FLAGS] SOURCE... DESTINATION`";
     let digest = "sha256:e3b0c44298fc1c149afbf4c8996fb92427ae41e4649b934ca495991b7852b855";
     check(&[
         ("COPY a b", "COPY a b # buildkit"),
@@ -275,20 +278,20 @@ fn copy_and_add() {
         ("COPY", form),
         ("COPY a", form),
         ("COPY --link", form),
-        ("COPY a <<EOF\nx\nEOF", "error: a here-document is a source, not a destination"),
+        ("COPY a <<EOF\nx\nEOF", "error: a here-document cannot be a destination"),
         ("COPY --form=first a b", "error: `COPY` has no flag `--form`; did you mean `--from`?"),
         (
             "COPY --from=$V a b",
-            "error: `$V` has a variable, and `from` takes none; name a stage with `FROM $V AS NAME`, and use that name",
+            "error: `$V` contains a variable, which `from` does not support; name a stage with `FROM $V AS NAME`, and use that name",
         ),
-        ("COPY --from=1 a b", "error: the stage `1` is not ready here; stages use stages above them"),
-        ("COPY --from=7 a b", "error: there is no stage 7; the Dockerfile has 2, from 0"),
-        ("COPY --link=maybe a b", "error: `--link=maybe` is not possible; it takes `true` or `false`"),
+        ("COPY --from=1 a b", "error: the stage `1` is not available here; a stage can only use earlier stages"),
+        ("COPY --from=7 a b", "error: there is no stage 7; the Dockerfile has 2, numbered from 0"),
+        ("COPY --link=maybe a b", "error: invalid `--link=maybe`; expected `true` or `false`"),
         (
             "COPY --chmod=999 a b",
-            "error: `--chmod=999` is not possible; it takes an octal number up to 7777, or changes such as `u+x`",
+            "error: invalid `--chmod=999`; expected an octal number up to 7777, or a symbolic mode such as `u+x`",
         ),
-        ("COPY https://example.org/a b", "error: `COPY` takes no URL; use `ADD https://example.org/a`"),
+        ("COPY https://example.org/a b", "error: `COPY` does not support URLs; use `ADD https://example.org/a`"),
         ("COPY --checksum=x a b", "error: `COPY` has no flag `--checksum`"),
         ("ADD a b", "ADD a b # buildkit"),
         ("ADD https://example.org/a b", "ADD https://example.org/a b # buildkit"),
@@ -296,16 +299,16 @@ fn copy_and_add() {
         (&format!("ADD --checksum={digest} https://example.org/a b"), "ADD https://example.org/a b # buildkit"),
         ("ADD --keep-git-dir https://example.org/a.git#v1:d b", "ADD https://example.org/a.git#v1:d b # buildkit"),
         ("ADD --unpack=false a.tar b", "ADD a.tar b # buildkit"),
-        ("ADD a", "error: the form is `ADD [FLAGS] SOURCE... DESTINATION`"),
+        ("ADD a", "error: expected `ADD [FLAGS] SOURCE... DESTINATION`"),
         ("ADD --from=x a b", "error: `ADD` has no flag `--from`"),
         (
             "ADD --checksum=x https://example.org/a b",
-            "error: `x` is no checksum; one is `sha256:` with 64 hexadecimal digits, and for Git the hash of a commit",
+            "error: `x` is not a valid checksum; use `sha256:` with 64 hexadecimal digits, or a commit hash for Git",
         ),
         ("ADD --checksum=x a b", "error: `--checksum` needs exactly one source, a URL or a Git repository"),
         (
             "ADD https://example.org/a.git?x=1 b",
-            "error: `https://example.org/a.git?x=1`: there is no option `x`; there are `ref`, `tag`, `branch`, `subdir`, `checksum`, `submodules` and `keep-git-dir`",
+            "error: `https://example.org/a.git?x=1`: unknown option `x`; expected `ref`, `tag`, `branch`, `subdir`, `checksum`, `submodules` or `keep-git-dir`",
         ),
     ]);
 }
@@ -327,25 +330,25 @@ fn from_and_whole_files() {
         ("FROM a AS b\nFROM b\nFROM B", "valid"),
         ("FROM localhost:5000/a/b:1", "valid"),
         ("# escape=`\nFROM a\nRUN a `\n b", "valid"),
-        ("", "the Dockerfile has no instructions; it begins with `FROM IMAGE`"),
-        ("# comment\n", "the Dockerfile has no instructions; it begins with `FROM IMAGE`"),
+        ("", "the Dockerfile has no instructions; it must start with `FROM IMAGE`"),
+        ("# comment\n", "the Dockerfile has no instructions; it must start with `FROM IMAGE`"),
         ("ARG A", "the Dockerfile has no `FROM`, so there is nothing to build"),
-        ("RUN a\nFROM b", "`RUN` is before the first `FROM`; only `ARG` may be there"),
-        ("FROM", "the form is `FROM [--platform=PLATFORM] IMAGE [AS NAME]`"),
-        ("FROM a b", "the form is `FROM [--platform=PLATFORM] IMAGE [AS NAME]`"),
-        ("FROM a # b", "the form is `FROM [--platform=PLATFORM] IMAGE [AS NAME]`; a comment needs a line of its own"),
+        ("RUN a\nFROM b", "`RUN` comes before the first `FROM`, where only `ARG` is allowed"),
+        ("FROM", "expected `FROM [--platform=PLATFORM] IMAGE [AS NAME]`"),
+        ("FROM a b", "expected `FROM [--platform=PLATFORM] IMAGE [AS NAME]`"),
+        ("FROM a # b", "expected `FROM [--platform=PLATFORM] IMAGE [AS NAME]`; a comment must be on its own line"),
         (
             "FROM a AS 1",
-            "`1` cannot be the name of a stage: it begins with a letter, and has letters, digits, `-`, `_` and `.`",
+            "`1` is not a valid stage name: it must start with a letter and contain only letters, digits, `-`, `_` and `.`",
         ),
         (
             "FROM a AS b/c",
-            "`b/c` cannot be the name of a stage: it begins with a letter, and has letters, digits, `-`, `_` and `.`",
+            "`b/c` is not a valid stage name: it must start with a letter and contain only letters, digits, `-`, `_` and `.`",
         ),
         ("FROM --plattform=x a", "`FROM` has no flag `--plattform`; did you mean `--platform`?"),
         (
             "FROM --platform=a/b/c/d a",
-            "`a/b/c/d` is no platform; one is `linux/amd64`, `linux/arm64` or `linux/arm/v7`",
+            "`a/b/c/d` is not a valid platform; use a form like `linux/amd64`, `linux/arm64` or `linux/arm/v7`",
         ),
         (
             "FROM --platform=$A a",
@@ -359,16 +362,16 @@ fn from_and_whole_files() {
         ),
         (
             "FROM a:$A",
-            "`a:` is no image name: the tag `` may only hold letters, digits, `_`, `.` and `-`, at most 128, and not begin with `.` or `-`",
+            "`a:` is not a valid image name: the tag `` may only contain up to 128 letters, digits, `_`, `.` and `-`, and must not start with `.` or `-`",
         ),
-        ("FROM a\nFORM b", "there is no instruction `FORM`; did you mean `FROM`?"),
-        ("FROM a\nINSTALL b", "there is no instruction `INSTALL`"),
-        ("FROM a\nRUN b\nc d", "there is no instruction `c`"),
-        ("# escape=x\nFROM a", "the escape character is `\\` or a backquote, not `x`"),
-        ("# syntax=a\n# syntax=b\nFROM a", "the directive `syntax` is there twice"),
+        ("FROM a\nFORM b", "unknown instruction `FORM`; did you mean `FROM`?"),
+        ("FROM a\nINSTALL b", "unknown instruction `INSTALL`"),
+        ("FROM a\nRUN b\nc d", "unknown instruction `c`"),
+        ("# escape=x\nFROM a", "the escape character must be `\\` or a backquote, not `x`"),
+        ("# syntax=a\n# syntax=b\nFROM a", "duplicate directive `syntax`"),
         (
             "# check=foo=1\nFROM a",
-            "`foo=1` is no option of `check`; write `skip=RULE,RULE` or `skip=all`, `error=true`, `experimental=all`",
+            "`foo=1` is not a valid `check` option; use `skip=RULE,RULE` or `skip=all`, `error=true`, `experimental=all`",
         ),
         ("# check=error=true\nFROM a AS B", "checks failed: StageNameCasing"),
     ] {

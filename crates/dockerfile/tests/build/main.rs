@@ -1,4 +1,4 @@
-//! Dockerfiles to graphs, with the public interface alone.
+//! Tests the conversion of Dockerfiles to graphs through the public API.
 #![expect(clippy::unwrap_used, clippy::expect_used, reason = "what fails here fails the test")]
 
 mod checks;
@@ -17,7 +17,7 @@ fn platform(os: &str, architecture: &str) -> Platform {
     Platform { os: os.to_owned(), architecture: architecture.to_owned(), variant: None }
 }
 
-/// An image for each request. Those with `onbuild` in their name have instructions for the images based on them.
+/// A fake image for any request. Names containing `onbuild` get `ONBUILD` triggers.
 fn image(request: &ImageRequest) -> BaseImage {
     let mut configuration = serde_json::json!({
         "os": request.platform.os,
@@ -34,7 +34,7 @@ fn image(request: &ImageRequest) -> BaseImage {
     BaseImage { digest: Some(Digest::of(request.reference.as_bytes())), configuration }
 }
 
-/// The graph, or the message. Every image exists.
+/// The graph, or the error message. Every image exists.
 fn build(text: &str, options: &Options) -> Result<Graph, String> {
     let dockerfile = Dockerfile::parse(text.as_bytes()).map_err(|error| error.error.to_string())?;
     let mut images = Images::new();

@@ -101,7 +101,7 @@ proptest! {
 fn repetition_needs_little_memory() {
     let options = Options::new(host());
     let doubled = format!("FROM scratch\nENV a=xxxxxxxx\n{}", "ENV a=$a$a\n".repeat(60));
-    assert_eq!(build(&doubled, &options).unwrap_err(), "the variables of a stage have more than 1 MiB");
+    assert_eq!(build(&doubled, &options).unwrap_err(), "the variables of a stage exceed 1 MiB");
     let large = format!("FROM scratch\nENV a={}\n", "x".repeat(500_000));
     for rest in ["RUN $a\n", "LABEL a=$a$a b=$a\n", "FROM scratch\nCOPY $a b\n"] {
         let text = format!("{large}{}", rest.repeat(200));

@@ -1,17 +1,17 @@
-//! Content that gets its name before it is on the disk. The steps of a build write much, and need none of it after a power loss.
+//! Deferred fsync: content that is published before it is durable. Build steps write a lot of data that need not
+//! survive a power loss.
 //!
-//! All of it is synced at once before a record can refer to it. A marker file stays as long as some is not synced: after a power loss
-//! such files can be damaged, so the next start removes all content without a record.
+//! All of it is synced in one batch before a record can reference it. A marker file exists while any content is
+//! unsynced. A power loss can corrupt such content, so the next startup removes all content that has no record.
 
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The marker file.
 const MARKER: &str = "unsynced";
 
-/// The content of a store that is not synced.
+/// Tracks a store's unsynced content.
 #[derive(Debug)]
 pub struct Deferred {
     root: PathBuf,
@@ -20,15 +20,15 @@ pub struct Deferred {
 
 #[derive(Debug, Default)]
 struct State {
-    /// How many are writing.
+    /// Number of active writers.
     writers: usize,
-    /// How many have written.
+    /// Number of finished writers.
     written: u64,
-    /// Whether the marker is there.
+    /// Whether the marker file exists.
     is_marked: bool,
 }
 
-/// Permits names for content that is not synced, until it is dropped.
+/// Guard that allows publishing unsynced content until it is dropped.
 #[derive(Debug)]
 pub struct Writing<'a>(&'a Deferred);
 
@@ -41,37 +41,33 @@ impl Drop for Writing<'_> {
 }
 
 impl Deferred {
-    /// For the store in this directory.
     pub fn new(root: &Path) -> Self {
         Self { root: root.to_owned(), state: Mutex::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        // Every change is whole, so a panic elsewhere leaves the value whole.
+        // Ignore poisoning: a panic cannot leave the state inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether an earlier process ended before it synced everything.
+    /// Whether a previous process exited with unsynced content.
     pub fn was_interrupted(&self) -> bool {
         self.root.join(MARKER).exists()
     }
 
-    /// The marker of an earlier process is not needed any more: all content has a record now.
-    ///
-    /// # Errors
-    /// If it cannot be removed.
+    /// Removes a previous process's marker. Call this once all remaining content has a record.
     pub fn forget_interrupted(&self) -> io::Result<()> {
         fs::remove_file(self.root.join(MARKER))
     }
 
-    /// Begins to write.
+    /// Registers a writer.
     ///
     /// # Errors
-    /// If the marker cannot be made.
+    /// Fails if the marker cannot be created.
     pub fn begin(&self) -> io::Result<Writing<'_>> {
         let mut state = self.state();
         if !state.is_marked {
-            // File systems keep the order of names, so it is there whenever such content is.
+            // File systems persist directory entries in order, so the marker is on disk before any unsynced content.
             File::create(self.root.join(MARKER))?;
             state.is_marked = true;
         }
@@ -79,10 +75,7 @@ impl Deferred {
         Ok(Writing(self))
     }
 
-    /// Syncs everything that was written before.
-    ///
-    /// # Errors
-    /// If the disk refuses.
+    /// Syncs everything written so far.
     pub fn settle(&self) -> io::Result<()> {
         let (is_idle, written) = {
             let state = self.state();
@@ -93,7 +86,7 @@ impl Deferred {
         };
         nix::unistd::syncfs(File::open(&self.root)?)?;
         let mut state = self.state();
-        // Otherwise the last of the others removes it.
+        // Otherwise the last remaining writer removes the marker.
         if is_idle && state.writers == 0 && state.written == written {
             fs::remove_file(self.root.join(MARKER))?;
             state.is_marked = false;

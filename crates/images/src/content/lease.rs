@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use stack_oci::Digest;
 
-/// Everything that is leased at present. Cheap to clone; all clones are the same leases.
+/// The set of active leases. Cheap to clone; clones share the same state.
 #[derive(Clone, Default)]
 pub struct Leases {
     counts: Arc<Mutex<HashMap<Digest, usize>>>,
 }
 
-/// Keeps some digests from being collected until it is dropped.
+/// Protects digests from garbage collection until dropped.
 #[must_use = "garbage collection may remove its content"]
 pub struct Lease {
     leases: Leases,
@@ -20,13 +20,13 @@ pub struct Lease {
 }
 
 impl Leases {
-    /// Takes a lease that names nothing yet.
+    /// Creates an empty lease.
     pub fn lease(&self) -> Lease {
         Lease { leases: self.clone(), digests: BTreeSet::new() }
     }
 
-    /// Runs `collect` with what is leased, and keeps anybody from leasing more until it is done, so that nothing is
-    /// found present and then collected.
+    /// Runs `collect` with the leased digests and blocks new leases until it returns, so that content cannot be
+    /// collected right after a caller has found it.
     pub fn while_held<T>(&self, collect: impl FnOnce(&BTreeSet<Digest>) -> T) -> T {
         let counts = self.lock();
         let leased = counts.keys().cloned().collect();
@@ -34,13 +34,13 @@ impl Leases {
     }
 
     fn lock(&self) -> MutexGuard<'_, HashMap<Digest, usize>> {
-        // A panic while counting cannot leave a count half written.
+        // Ignore poisoning: a panic cannot leave a count inconsistent.
         self.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Lease {
-    /// From now on this digest is kept too. Waits for a running collection, so look for the content after this.
+    /// Adds a digest to the lease. Blocks while a collection is running, so check for the content only afterwards.
     pub fn add(&mut self, digest: &Digest) {
         if self.digests.insert(digest.clone()) {
             *self.leases.lock().entry(digest.clone()).or_default() += 1;
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_two_leases_name_is_kept_until_both_are_gone() {
+    fn digest_stays_leased_until_both_leases_are_dropped() {
         let leases = Leases::default();
         let digest = Digest::of(b"a");
         let mut first = leases.lease();

@@ -1,4 +1,5 @@
-//! Content by digest: complete and verified blobs, leases, and garbage collection as a pure function of the references.
+//! Content-addressed storage: complete and verified blobs, leases, and garbage collection as a pure function of the
+//! references.
 
 mod deferred;
 pub mod lease;

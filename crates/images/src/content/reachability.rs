@@ -4,25 +4,23 @@ use std::collections::BTreeSet;
 
 use stack_oci::Digest;
 
-/// What one image record refers to.
+/// The content referenced by one image record.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ImageLinks {
-    /// Blobs: the index it was chosen from, the manifest, the configuration, the layers as they were transferred.
+    /// Blobs: the index that the image was selected from, the manifest, the configuration and the compressed layers.
     pub blobs: BTreeSet<Digest>,
     /// Unpacked layers, by the digest of their uncompressed archive.
     pub layers: BTreeSet<Digest>,
 }
 
-/// Everything that is stored.
+/// All stored content.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Everything {
-    /// Every blob.
     pub blobs: BTreeSet<Digest>,
-    /// Every unpacked layer.
     pub layers: BTreeSet<Digest>,
 }
 
-/// What can go.
+/// Content that can be removed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Garbage {
     /// Blobs to remove.
@@ -31,7 +29,7 @@ pub struct Garbage {
     pub layers: BTreeSet<Digest>,
 }
 
-/// What of `stored` neither an image nor a lease names. A lease names blobs and layers alike.
+/// Returns the stored content that no image or lease references. A lease covers both blobs and layers.
 #[must_use]
 pub fn garbage(stored: Everything, images: &[ImageLinks], leased: &BTreeSet<Digest>) -> Garbage {
     let unneeded = |stored: BTreeSet<Digest>, links: fn(&ImageLinks) -> &BTreeSet<Digest>| {
@@ -58,7 +56,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn nothing_needed_goes_and_nothing_unneeded_stays(
+        fn collects_exactly_the_unreferenced_content(
             blobs in digests(),
             layers in digests(),
             images in prop::collection::vec((digests(), digests()), 0..4),

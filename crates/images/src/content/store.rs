@@ -13,40 +13,22 @@ use stack_oci::{Digest, Hasher};
 
 use super::deferred::Writing;
 
-/// Why content could not be read or written.
 #[derive(Debug, thiserror::Error)]
 pub enum ContentError {
-    /// The file system refused.
     #[error("cannot {action} {path}")]
     Io {
-        /// What was attempted, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// On which path.
         path: PathBuf,
-        /// The file system's answer.
         source: io::Error,
     },
-    /// The bytes are not those that were promised.
-    #[error("content is {actual}, but {expected} was promised")]
-    WrongDigest {
-        /// What was promised.
-        expected: Digest,
-        /// The real value.
-        actual: Digest,
-    },
-    /// There is no such blob.
+    #[error("digest mismatch: got {actual}, expected {expected}")]
+    WrongDigest { expected: Digest, actual: Digest },
     #[error("there is no blob {0}")]
     Missing(Digest),
-    /// A blob that is read into memory is larger than such a document may be.
-    #[error("blob {digest} has {bytes} bytes, more than the {limit} that such a document may have")]
-    TooLarge {
-        /// The digest.
-        digest: Digest,
-        /// How many it has.
-        bytes: u64,
-        /// How many it may have.
-        limit: u64,
-    },
+    /// A blob to be read into memory exceeds the size limit.
+    #[error("blob {digest} is {bytes} bytes, which exceeds the document size limit of {limit}")]
+    TooLarge { digest: Digest, bytes: u64, limit: u64 },
 }
 
 impl ContentError {
@@ -62,32 +44,33 @@ impl ContentError {
     }
 }
 
-/// Whether this is the answer of a full disk or an exhausted quota.
+/// Whether the error indicates a full disk or an exhausted quota.
 #[must_use]
 pub fn is_disk_full(error: &io::Error) -> bool {
-    // By kind: errors of temporary files are wrapped and have no number.
+    // Match on the kind, because tempfile errors are wrapped and have no errno.
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Makes what happened in this directory (names given and taken) durable.
+/// Fsyncs a directory to make added and removed entries durable.
 pub(crate) fn sync_directory(path: &Path) -> Result<(), ContentError> {
     File::open(path).and_then(|directory| directory.sync_all()).map_err(ContentError::io("sync the directory", path))
 }
 
-/// The blobs of one host: `blobs/sha256/<hex>`, and `ingest/` for those that are still coming.
+/// A host's blobs: `blobs/sha256/<hex>`, plus `ingest/` for those still being written.
 #[derive(Debug, Clone)]
 pub struct BlobStore {
     blobs: PathBuf,
     ingest: PathBuf,
 }
 
-/// A blob that is being written. Dropped without `commit`, it leaves nothing behind.
+/// A blob being written. Dropping it without `commit` deletes the temporary file.
 pub struct BlobWriter {
     file: NamedTempFile,
     hasher: Hasher,
 }
 
-/// A finished blob without a name. It keeps no file open, so there may be many. Dropped, it leaves nothing behind.
+/// A finished but uncommitted blob. It holds no file descriptor, so many can exist at once. Dropping it deletes the
+/// temporary file.
 pub struct BlobAside {
     pub(super) file: TempPath,
     pub(super) digest: Digest,
@@ -95,58 +78,54 @@ pub struct BlobAside {
 }
 
 impl BlobAside {
-    /// What it is.
     #[must_use]
     pub fn digest(&self) -> &Digest {
         &self.digest
     }
 
-    /// Its length in bytes.
+    /// Size in bytes.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
 
-    /// Opens it for reading.
-    ///
-    /// # Errors
-    /// When the temporary file cannot be opened again.
+    /// Reopens the temporary file for reading.
     pub fn open(&self) -> Result<File, ContentError> {
         File::open(&self.file).map_err(ContentError::io("open", self.file.to_path_buf()))
     }
 }
 
 impl BlobStore {
-    /// Opens the store under `root`, makes its directories, and removes what dead processes left half written.
-    /// Only one process may have a store open.
+    /// Opens the store under `root`, creates its directories, and removes partial writes left by a crash. Only one
+    /// process may have the store open.
     ///
     /// # Errors
-    /// When a directory cannot be made or cleared.
+    /// Fails if a directory cannot be created or cleared.
     pub fn open(root: &Path) -> Result<Self, ContentError> {
         let store = Self { blobs: root.join("blobs/sha256"), ingest: root.join("ingest") };
         if store.ingest.exists() {
             fs::remove_dir_all(&store.ingest).map_err(ContentError::io("clear", &store.ingest))?;
         }
         for directory in [&store.blobs, &store.ingest] {
-            fs::create_dir_all(directory).map_err(ContentError::io("make the directory", directory))?;
+            fs::create_dir_all(directory).map_err(ContentError::io("create the directory", directory))?;
         }
         sync_directory(root)?;
         Ok(store)
     }
 
-    /// Where a blob is, or would be.
+    /// The path of a blob, whether or not it exists.
     #[must_use]
     pub fn path(&self, digest: &Digest) -> PathBuf {
         self.blobs.join(digest.hex())
     }
 
-    /// Whether the blob is here; if it is, it is whole.
+    /// Whether the blob exists. A blob that exists is always complete.
     #[must_use]
     pub fn contains(&self, digest: &Digest) -> bool {
         self.path(digest).is_file()
     }
 
-    /// The blob's length in bytes, where it is here.
+    /// The blob's size in bytes, if it exists.
     #[must_use]
     pub fn size_bytes(&self, digest: &Digest) -> Option<u64> {
         fs::metadata(self.path(digest)).ok().map(|metadata| metadata.len())
@@ -155,7 +134,7 @@ impl BlobStore {
     /// Opens a blob for reading.
     ///
     /// # Errors
-    /// When it is not here or cannot be opened.
+    /// Fails if the blob is missing or cannot be opened.
     pub fn open_blob(&self, digest: &Digest) -> Result<File, ContentError> {
         let path = self.path(digest);
         match File::open(&path) {
@@ -165,10 +144,10 @@ impl BlobStore {
         }
     }
 
-    /// Reads a document (a manifest, a configuration) of at most `limit` bytes, and verifies it once more.
+    /// Reads a document (such as a manifest or configuration) of at most `limit` bytes and verifies its digest.
     ///
     /// # Errors
-    /// When it is not here, is larger, or was damaged on disk.
+    /// Fails if the blob is missing, too large or corrupt.
     pub fn read(&self, digest: &Digest, limit: u64) -> Result<Vec<u8>, ContentError> {
         let file = self.open_blob(digest)?;
         let path = self.path(digest);
@@ -185,23 +164,17 @@ impl BlobStore {
         Ok(content)
     }
 
-    /// Starts a blob.
-    ///
-    /// # Errors
-    /// When no temporary file can be made.
+    /// Starts writing a blob to a temporary file.
     pub fn writer(&self) -> Result<BlobWriter, ContentError> {
         let file = NamedTempFile::with_prefix_in("blob-", &self.ingest)
-            .map_err(ContentError::io("make a temporary file in", &self.ingest))?;
+            .map_err(ContentError::io("create a temporary file in", &self.ingest))?;
         Ok(BlobWriter { file, hasher: Hasher::new() })
     }
 
-    /// Stores a document that is in memory, durably.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Durably stores an in-memory document.
     pub fn put(&self, content: &[u8]) -> Result<Digest, ContentError> {
         let digest = Digest::of(content);
-        // One that was damaged on disk is written again.
+        // Rewrite the blob if it is missing or corrupt.
         if self.read(&digest, content.len() as u64).is_err() {
             let mut writer = self.writer()?;
             let path = writer.file.path().to_owned();
@@ -211,18 +184,15 @@ impl BlobStore {
         Ok(digest)
     }
 
-    /// Gives a finished blob its name, durably. With `expected` it must be that content.
+    /// Durably stores a finished blob under its digest, which must match `expected` if given.
     ///
     /// # Errors
-    /// When the content is another than expected, or cannot be synced or renamed.
+    /// Fails on a digest mismatch, or if the fsync or rename fails.
     pub fn commit(&self, writer: BlobWriter, expected: Option<&Digest>) -> Result<Digest, ContentError> {
         self.commit_aside(writer.set_aside(), expected)
     }
 
-    /// The same for a blob that was set aside.
-    ///
-    /// # Errors
-    /// As `commit`.
+    /// Like `commit`, for a blob that was set aside.
     pub fn commit_aside(&self, blob: BlobAside, expected: Option<&Digest>) -> Result<Digest, ContentError> {
         File::open(&blob.file)
             .and_then(|file| file.sync_all())
@@ -233,21 +203,15 @@ impl BlobStore {
         Ok(digest)
     }
 
-    /// Gives a finished blob its name. It is synced before a record refers to it.
-    ///
-    /// # Errors
-    /// As `commit`.
+    /// Like `commit`, but defers the fsync until a record is about to reference the blob.
     pub fn commit_later(&self, writer: BlobWriter, expected: &Digest, _: &Writing<'_>) -> Result<(), ContentError> {
         self.name(writer.set_aside(), Some(expected)).map(drop)
     }
 
-    /// Stores a document that is in memory. It is synced before a record refers to it.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Like `put`, but defers the fsync until a record is about to reference the blob.
     pub fn put_later(&self, content: &[u8], writing: &Writing<'_>) -> Result<(), ContentError> {
         let digest = Digest::of(content);
-        // One that was damaged on disk is written again.
+        // Rewrite the blob if it is missing or corrupt.
         if self.read(&digest, content.len() as u64).is_err() {
             let mut writer = self.writer()?;
             let path = writer.file.path().to_owned();
@@ -270,10 +234,7 @@ impl BlobStore {
         Ok(digest)
     }
 
-    /// Removes a blob; one that is not here is no error.
-    ///
-    /// # Errors
-    /// When the file system refuses.
+    /// Removes a blob. A missing blob is not an error.
     pub fn remove(&self, digest: &Digest) -> Result<(), ContentError> {
         let path = self.path(digest);
         match fs::remove_file(&path) {
@@ -282,16 +243,13 @@ impl BlobStore {
         }
     }
 
-    /// Every blob that is here.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
+    /// Lists all stored blobs.
     pub fn list(&self) -> Result<BTreeSet<Digest>, ContentError> {
         list_digests(&self.blobs)
     }
 }
 
-/// The digests that the names in a directory stand for; other names are left alone.
+/// Parses the file names in a directory as digests, ignoring other names.
 pub(crate) fn list_digests(directory: &Path) -> Result<BTreeSet<Digest>, ContentError> {
     let mut digests = BTreeSet::new();
     for entry in fs::read_dir(directory).map_err(ContentError::io("list", directory))? {
@@ -304,29 +262,26 @@ pub(crate) fn list_digests(directory: &Path) -> Result<BTreeSet<Digest>, Content
 }
 
 impl BlobWriter {
-    /// How many bytes were written so far.
+    /// Number of bytes written so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.hasher.bytes()
     }
 
-    /// Closes what was written, to be given its name later.
+    /// Closes the file so that it can be committed later.
     #[must_use]
     pub fn set_aside(self) -> BlobAside {
         let bytes = self.hasher.bytes();
         BlobAside { file: self.file.into_temp_path(), digest: self.hasher.finish(), bytes }
     }
 
-    /// The digest of what was written so far.
+    /// The digest of the data written so far.
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.hasher.clone().finish()
     }
 
-    /// Opens what was written so far for reading, from its start.
-    ///
-    /// # Errors
-    /// When the temporary file cannot be opened again.
+    /// Opens the data written so far for reading from the start.
     pub fn reopen(&self) -> Result<File, ContentError> {
         self.file.reopen().map_err(ContentError::io("open", self.file.path()))
     }
@@ -349,7 +304,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_blob_is_there_only_after_commit_and_only_if_it_is_what_was_promised() {
+    fn blob_exists_only_after_commit_with_matching_digest() {
         let root = tempfile::tempdir().unwrap();
         let store = BlobStore::open(root.path()).unwrap();
         let mut writer = store.writer().unwrap();
@@ -372,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn opening_removes_what_a_dead_process_left() {
+    fn open_removes_leftovers_from_a_crash() {
         let root = tempfile::tempdir().unwrap();
         fs::create_dir_all(root.path().join("ingest/half")).unwrap();
         fs::write(root.path().join("ingest/half/file"), b"x").unwrap();
@@ -382,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_on_disk_is_noticed() {
+    fn on_disk_corruption_is_detected() {
         let root = tempfile::tempdir().unwrap();
         let store = BlobStore::open(root.path()).unwrap();
         let digest = store.put(b"whole").unwrap();

@@ -1,4 +1,4 @@
-//! Unfinished uploads of a registry: files that grow from request to request, also across restarts. A finished upload becomes a
+//! In-progress registry uploads: files that grow across requests and survive restarts. A finished upload becomes a
 //! blob.
 
 use std::fs::{self, File, OpenOptions};
@@ -11,26 +11,23 @@ use tempfile::TempPath;
 use super::store::{BlobAside, BlobStore, ContentError};
 use stack_oci::{Digest, Hasher};
 
-/// The most unfinished uploads.
+/// Maximum number of in-progress uploads.
 const MOST: usize = 1000;
-/// How much of a file is read at once, in bytes.
+/// Read chunk size in bytes.
 const PIECE: usize = 256 << 10;
 
-/// Why an upload cannot go on.
 #[derive(Debug, thiserror::Error)]
 pub enum UploadError {
-    /// It was finished, cancelled, or is too old.
+    /// The upload finished, was cancelled or expired.
     #[error("there is no such upload")]
     Missing,
-    /// There are too many others.
     #[error("this host has {MOST} unfinished uploads; cancel some, or wait until they expire")]
     TooMany,
-    /// The disk refuses.
     #[error(transparent)]
     Content(#[from] ContentError),
 }
 
-/// The unfinished uploads of one host: `uploads/ID` below the image store.
+/// A host's in-progress uploads, stored as `uploads/ID` under the image store.
 #[derive(Debug, Clone)]
 pub struct Uploads {
     directory: PathBuf,
@@ -44,19 +41,16 @@ pub struct Upload {
     hasher: Hasher,
 }
 
-/// 32 hexadecimal digits, so that an id is never another path.
+/// Ids are 32 hex digits, which rules out path traversal.
 fn is_id(text: &str) -> bool {
     text.len() == 32 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 impl Uploads {
-    /// Opens the uploads below `root`, the directory of `blobs`. Earlier ones stay.
-    ///
-    /// # Errors
-    /// When the directory cannot be made.
+    /// Opens the uploads under `root`, the parent directory of `blobs`. Existing uploads are kept.
     pub fn open(root: &Path, blobs: BlobStore) -> Result<Self, ContentError> {
         let directory = root.join("uploads");
-        fs::create_dir_all(&directory).map_err(ContentError::io("make the directory", &directory))?;
+        fs::create_dir_all(&directory).map_err(ContentError::io("create the directory", &directory))?;
         Ok(Self { directory, blobs })
     }
 
@@ -64,10 +58,10 @@ impl Uploads {
         if is_id(id) { Ok(self.directory.join(id)) } else { Err(UploadError::Missing) }
     }
 
-    /// Starts an upload. Answers its id, which nobody can guess.
+    /// Starts an upload and returns its unguessable id.
     ///
     /// # Errors
-    /// When there are too many, or no file can be made.
+    /// Fails if there are too many uploads or the file cannot be created.
     pub fn start(&self) -> Result<String, UploadError> {
         let present = fs::read_dir(&self.directory).map_err(ContentError::io("list", &self.directory))?.count();
         if present >= MOST {
@@ -79,19 +73,19 @@ impl Uploads {
         Ok(id)
     }
 
-    /// How many bytes came so far.
+    /// Number of bytes received so far.
     ///
     /// # Errors
-    /// When there is no such upload.
+    /// Fails if the upload does not exist.
     pub fn bytes(&self, id: &str) -> Result<u64, UploadError> {
         fs::metadata(self.path(id)?).map(|metadata| metadata.len()).map_err(|_| UploadError::Missing)
     }
 
-    /// Opens an upload for more content. `known` has hashed what came so far. Without it, for example after a restart, the file is
-    /// read once.
+    /// Reopens an upload for appending. `known` is the hash state of the data so far. Without it, for example after a
+    /// restart, the file is hashed again.
     ///
     /// # Errors
-    /// When there is no such upload, or it cannot be read.
+    /// Fails if the upload does not exist or cannot be read.
     pub fn resume(&self, id: &str, known: Option<Hasher>) -> Result<Upload, UploadError> {
         let path = self.path(id)?;
         let mut file = match OpenOptions::new().read(true).append(true).open(&path) {
@@ -116,10 +110,10 @@ impl Uploads {
         Ok(Upload { path, file, hasher })
     }
 
-    /// Makes a blob of an upload, durably. Pin or lease its digest first. If it fails, the upload is gone.
+    /// Durably commits an upload as a blob. Pin or lease its digest first. On failure the upload is discarded.
     ///
     /// # Errors
-    /// When the content differs from `expected`, or cannot be synced or renamed.
+    /// Fails if the digest differs from `expected`, or if the fsync or rename fails.
     pub fn commit(&self, upload: Upload, expected: &Digest) -> Result<(), ContentError> {
         let Upload { path, file, hasher } = upload;
         drop(file);
@@ -131,7 +125,7 @@ impl Uploads {
     /// Removes an upload.
     ///
     /// # Errors
-    /// When there is none, or the file system refuses.
+    /// Fails if the upload does not exist, or on an I/O error.
     pub fn remove(&self, id: &str) -> Result<(), UploadError> {
         let path = self.path(id)?;
         match fs::remove_file(&path) {
@@ -140,15 +134,15 @@ impl Uploads {
         }
     }
 
-    /// Removes uploads to which nothing came for `age`. Answers their ids.
+    /// Removes uploads that have been idle for `age` and returns their ids.
     ///
     /// # Errors
-    /// When the directory cannot be read. A file that cannot be removed is logged.
+    /// Fails if the directory cannot be read. Failures to remove a file are only logged.
     pub fn expire(&self, age: Duration) -> Result<Vec<String>, ContentError> {
         let mut expired = Vec::new();
         for entry in fs::read_dir(&self.directory).map_err(ContentError::io("list", &self.directory))? {
             let entry = entry.map_err(ContentError::io("list", &self.directory))?;
-            // A file that is gone meanwhile needs no removal. A clock that went back makes no upload old.
+            // Skip files that were removed concurrently, and files with a future mtime after the clock went backwards.
             let changed = entry.metadata().and_then(|metadata| metadata.modified()).ok();
             let is_old = changed.and_then(|changed| SystemTime::now().duration_since(changed).ok());
             if is_old.is_none_or(|passed| passed < age) {
@@ -156,7 +150,9 @@ impl Uploads {
             }
             match fs::remove_file(entry.path()) {
                 Ok(()) => expired.extend(entry.file_name().into_string()),
-                Err(error) => tracing::warn!(path = %entry.path().display(), %error, "an old upload cannot be removed"),
+                Err(error) => {
+                    tracing::warn!(path = %entry.path().display(), %error, "could not remove an expired upload")
+                }
             }
         }
         Ok(expired)
@@ -164,22 +160,22 @@ impl Uploads {
 }
 
 impl Upload {
-    /// How many bytes came so far.
+    /// Number of bytes received so far.
     #[must_use]
     pub fn bytes(&self) -> u64 {
         self.hasher.bytes()
     }
 
-    /// The digest of what came so far.
+    /// The digest of the data received so far.
     #[must_use]
     pub fn digest(&self) -> Digest {
         self.hasher.clone().finish()
     }
 
-    /// Writes the next bytes.
+    /// Appends data.
     ///
     /// # Errors
-    /// When the disk refuses. What was written before counts.
+    /// Fails on an I/O error. Bytes written before the error remain part of the upload.
     pub fn append(&mut self, mut piece: &[u8]) -> Result<(), ContentError> {
         while !piece.is_empty() {
             match self.file.write(piece) {
@@ -195,7 +191,7 @@ impl Upload {
         Ok(())
     }
 
-    /// Closes the file until more comes. The answer is for [`Uploads::resume`].
+    /// Closes the file and returns the hash state to pass to [`Uploads::resume`].
     #[must_use]
     pub fn pause(self) -> Hasher {
         self.hasher
@@ -212,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn an_upload_goes_on_after_a_restart_and_becomes_a_blob() {
+    fn upload_resumes_after_a_restart_and_becomes_a_blob() {
         let root = tempfile::tempdir().unwrap();
         let (_, uploads) = open(root.path());
         let id = uploads.start().unwrap();
@@ -235,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn wrong_content_leaves_nothing() {
+    fn digest_mismatch_leaves_nothing_behind() {
         let root = tempfile::tempdir().unwrap();
         let (blobs, uploads) = open(root.path());
         let id = uploads.start().unwrap();
@@ -248,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn an_id_is_no_path() {
+    fn id_cannot_be_a_path() {
         let root = tempfile::tempdir().unwrap();
         let (_, uploads) = open(root.path());
         fs::write(root.path().join("kept"), "x").unwrap();

@@ -1,24 +1,25 @@
-//! Pure. What a file system does when root sets an extended attribute: which ones it refuses, and what an access list changes.
+//! Pure. Emulates setting an extended attribute as root: which xattrs a file system rejects, and how an ACL affects the
+//! mode.
 
 use std::collections::BTreeMap;
 
 use nix::errno::Errno;
 
-/// Attributes by their whole names.
+/// Extended attributes, keyed by full name.
 pub(super) type Attributes = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// The longest name of an attribute (`XATTR_NAME_MAX`).
+/// Maximum xattr name length (`XATTR_NAME_MAX`).
 const NAME_LIMIT: usize = 255;
-/// The version of access lists in attributes (`POSIX_ACL_XATTR_VERSION`).
+/// ACL xattr format version (`POSIX_ACL_XATTR_VERSION`).
 const LIST_VERSION: u32 = 2;
-/// The attribute of a directory or file that refines its mode.
+/// The access ACL, which refines the mode of a file or directory.
 const ACCESS: &[u8] = b"system.posix_acl_access";
-/// The attribute of a directory that new files in it get.
+/// A directory's default ACL, which new files inherit.
 const DEFAULT: &[u8] = b"system.posix_acl_default";
-/// The type in a mode.
+/// Mask for the file type bits of a mode.
 const TYPE: u16 = 0o170_000;
 
-/// Sets an attribute as setxattr(2) does for root, with its error numbers. An access list also sets the mode.
+/// Sets an attribute like setxattr(2) called by root, with the same errno values. Setting an ACL also updates the mode.
 pub(super) fn set(mode: &mut u16, attributes: &mut Attributes, name: &[u8], value: &[u8]) -> Result<(), Errno> {
     if name.len() > NAME_LIMIT {
         return Err(Errno::ERANGE);
@@ -55,7 +56,7 @@ pub(super) fn set(mode: &mut u16, attributes: &mut Attributes, name: &[u8], valu
     Ok(())
 }
 
-/// What chmod(2) changes in the access list of a file.
+/// Updates a file's ACL as chmod(2) does.
 pub(super) fn change_mode(mode: u16, attributes: &mut Attributes) {
     let Some(value) = attributes.get_mut(ACCESS) else { return };
     let has_mask = value[4..].chunks_exact(8).any(|entry| entry[0] == MASK as u8);
@@ -83,11 +84,11 @@ const GROUP: u16 = 0x08;
 const MASK: u16 = 0x10;
 const OTHERS: u16 = 0x20;
 
-/// The tags and permissions of an access list.
+/// The tags and permissions of an ACL.
 struct AccessList(Vec<(u16, u16)>);
 
 impl AccessList {
-    /// Checks it as the kernel does: an owner, users, the file's group, groups, a mask where it is needed, and others.
+    /// Validates an ACL as the kernel does: owner, users, owning group, groups, a mask if required, and others.
     fn parse(value: &[u8]) -> Result<Self, Errno> {
         let (version, entries) = value.split_first_chunk::<4>().ok_or(Errno::EINVAL)?;
         if u32::from_le_bytes(*version) != LIST_VERSION {
@@ -124,7 +125,7 @@ impl AccessList {
         if last == OTHERS { Ok(Self(entries)) } else { Err(Errno::EINVAL) }
     }
 
-    /// Sets the permissions in a mode. Answers whether the list says more than the mode.
+    /// Updates the permission bits of `mode`. Returns whether the ACL holds more information than the mode.
     fn apply_to(&self, mode: &mut u16) -> bool {
         let of = |wanted: u16| self.0.iter().find(|(tag, _)| *tag == wanted).map(|(_, permissions)| *permissions);
         let group = of(MASK).or_else(|| of(GROUP_OF_FILE)).unwrap_or(0);
@@ -146,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn an_access_list_sets_the_mode_and_is_kept_only_if_it_says_more() {
+    fn acl_sets_the_mode_and_is_kept_only_if_extended() {
         let mut found = Attributes::new();
         let mut mode = 0o104_755;
         set(&mut mode, &mut found, ACCESS, &list(&[(OWNER, 6), (GROUP_OF_FILE, 4), (OTHERS, 0)])).unwrap();
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_file_system_refuses_is_refused() {
+    fn rejects_the_same_xattrs_as_a_file_system() {
         let mut found = Attributes::new();
         let mut try_on = |mut mode: u16, name: &[u8], value: &[u8]| set(&mut mode, &mut found, name, value);
         assert_eq!(try_on(0o120_777, b"user.x", b""), Err(Errno::EPERM));

@@ -1,45 +1,44 @@
-//! Pure. The structures of EROFS on disk (Linux, `fs/erofs/erofs_fs.h`): little-endian, blocks of 4 KiB.
+//! Pure. EROFS on-disk structures (Linux, `fs/erofs/erofs_fs.h`): little-endian, with 4 KiB blocks.
 
 use super::attributes::Attributes;
 
-/// Bytes of a block.
+/// Block size in bytes.
 pub(super) const BLOCK: usize = 4096;
-/// Where the superblock is in the first block.
+/// Offset of the superblock in the first block.
 pub(super) const SUPERBLOCK_AT: usize = 1024;
-/// Inodes are numbered by their place, in this unit.
+/// An inode's number is its offset in units of this many bytes.
 pub(super) const SLOT: u64 = 32;
-/// The slot of the root. Not 0: it is the inode number, and readdir(3) skips entries with inode 0.
+/// The root's slot. The slot is the inode number, and it cannot be 0 because readdir(3) skips entries with inode 0.
 pub(super) const ROOT_SLOT: u16 = 2;
-/// Bytes of an inode in its long form, which has the time and 32-bit owners.
+/// Size of an extended inode, which has a timestamp and 32-bit uid and gid.
 pub(super) const INODE: usize = 64;
-/// The address of a chunk that is a hole.
+/// The block address that marks a chunk as a hole.
 pub(super) const HOLE: u32 = u32::MAX;
 
 const MAGIC: u32 = 0xE0F5_E1E2;
-/// Inodes have the time of the last change of content. Older kernels may ignore it.
+/// Feature flag: inodes store the mtime. Older kernels may ignore it.
 const HAS_CONTENT_TIMES: u32 = 0x2;
-/// Some files consist of chunks. Linux 5.15 and later read them.
+/// Feature flag: some files are chunk-based. Requires Linux 5.15 or later.
 const HAS_CHUNKS: u32 = 0x4;
-/// Bytes of an entry of a directory beside its name.
+/// Size of a directory entry, excluding its name.
 const ENTRY: usize = 12;
-/// Bytes in front of an inode's attributes.
+/// Size of the header before an inode's xattrs.
 const ATTRIBUTES_HEADER: usize = 12;
 
-/// What the superblock says.
 pub(super) struct Superblock {
-    /// The same image always has the same. overlayfs recognises files of lower layers by it.
+    /// Deterministic for a given image. overlayfs uses it to identify files in lower layers.
     pub uuid: [u8; 16],
-    /// How many files there are.
+    /// Number of inodes.
     pub inodes: u64,
     /// The first block of inodes. The root is the first inode.
     pub first_inode_block: u32,
-    /// All blocks.
+    /// Total number of blocks.
     pub blocks: u32,
     pub has_chunks: bool,
 }
 
 impl Superblock {
-    /// The first block of the image.
+    /// Encodes the first block of the image.
     pub fn encode(&self) -> Vec<u8> {
         let mut block = vec![0; BLOCK];
         let mut put = |at: usize, bytes: &[u8]| {
@@ -58,25 +57,24 @@ impl Superblock {
     }
 }
 
-/// Where the content of an inode is.
+/// The data layout of an inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Layout {
-    /// In blocks one after the other. Also for devices, whose number is in the same field.
+    /// Contiguous blocks. Also used for devices, whose device number is stored in the same field.
     Plain(u32),
-    /// The same, and the rest right after the inode and its attributes.
+    /// Contiguous blocks, with the tail stored inline after the inode and its xattrs.
     Inline(u32),
     /// In chunks of `1 << bits` blocks. Their addresses follow the inode.
     Chunks(u8),
 }
 
-/// What an inode says.
 pub(super) struct Inode {
     pub layout: Layout,
-    /// Bytes of its attributes, as [`attributes`] encodes them.
+    /// Size of the xattrs as encoded by [`attributes`].
     pub attribute_bytes: usize,
     pub mode: u16,
     pub size: u64,
-    /// A number for programs that cannot hold the real one.
+    /// Inode number for 32-bit programs that cannot represent the real one.
     pub number: u32,
     pub user: u32,
     pub group: u32,
@@ -93,7 +91,7 @@ impl Inode {
             Layout::Inline(place) => (2, place),
             Layout::Chunks(bits) => (4, u32::from(bits)),
         };
-        // Bit 0: the long form.
+        // Bit 0 selects the extended inode format.
         put(0, &(1u16 | (layout << 1)).to_le_bytes());
         let units = if self.attribute_bytes == 0 { 0 } else { (self.attribute_bytes - ATTRIBUTES_HEADER) / 4 + 1 };
         put(2, &(units as u16).to_le_bytes());
@@ -110,10 +108,10 @@ impl Inode {
     }
 }
 
-/// The most bytes that the attributes of one file may take.
+/// Maximum encoded size of one file's xattrs.
 pub(super) const ATTRIBUTES_LIMIT: usize = ATTRIBUTES_HEADER + 4 * (u16::MAX as usize - 1);
 
-/// How many bytes [`attributes`] makes of them.
+/// Size of the output of [`attributes`].
 pub(super) fn attributes_size(attributes: &Attributes) -> usize {
     if attributes.is_empty() {
         return 0;
@@ -122,7 +120,7 @@ pub(super) fn attributes_size(attributes: &Attributes) -> usize {
     ATTRIBUTES_HEADER + attributes.iter().map(one).sum::<usize>()
 }
 
-/// Attributes as they follow an inode.
+/// Encodes the xattrs that follow an inode.
 pub(super) fn attributes(attributes: &Attributes) -> Vec<u8> {
     if attributes.is_empty() {
         return Vec::new();
@@ -139,7 +137,7 @@ pub(super) fn attributes(attributes: &Attributes) -> Vec<u8> {
     encoded
 }
 
-/// The number of a name's beginning, and the rest.
+/// Splits an xattr name into its prefix index and the suffix.
 fn name_of(name: &[u8]) -> (u8, &[u8]) {
     const BEGINNINGS: [(&[u8], u8); 5] = [
         (b"user.", 1),
@@ -154,14 +152,14 @@ fn name_of(name: &[u8]) -> (u8, &[u8]) {
         .unwrap_or((0, name))
 }
 
-/// One name in a directory.
+/// A directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Name<'a> {
     pub name: &'a [u8],
     pub id: u32,
 }
 
-/// How many bytes [`directory`] makes of sorted names.
+/// Size of the output of [`directory`] for sorted names.
 pub(super) fn directory_size(names: &[Name<'_>]) -> u64 {
     let mut blocks = 0;
     let mut used = 0;
@@ -176,8 +174,8 @@ pub(super) fn directory_size(names: &[Name<'_>]) -> u64 {
     blocks * BLOCK as u64 + used as u64
 }
 
-/// The content of a directory. Each block has the entries first, and then their names. `inode` answers the number of an inode,
-/// and its mode.
+/// Encodes a directory. Each block holds the entries followed by their names. `inode` returns an inode's number and
+/// mode.
 pub(super) fn directory(names: &[Name<'_>], inode: impl Fn(u32) -> (u64, u16)) -> Vec<u8> {
     let mut content = Vec::new();
     let mut left = names;
@@ -208,7 +206,7 @@ pub(super) fn directory(names: &[Name<'_>], inode: impl Fn(u32) -> (u64, u16)) -
     content
 }
 
-/// The type of a file as directories have it (`FT_REG_FILE` and the like).
+/// The file type stored in directory entries (`FT_REG_FILE` and so on).
 fn kind(mode: u16) -> u8 {
     match mode >> 12 {
         0o10 => 1,
@@ -222,7 +220,7 @@ fn kind(mode: u16) -> u8 {
     }
 }
 
-/// The numbers of a device as one, or nothing where they are too large.
+/// Encodes major and minor as one device number. Returns `None` if they are too large.
 pub(super) fn device((major, minor): (u32, u32)) -> Option<u32> {
     (major < 1 << 12 && minor < 1 << 20).then_some((minor & 0xff) | (major << 8) | ((minor & !0xff) << 12))
 }
@@ -232,7 +230,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_size_of_a_directory_is_known_before_its_content() {
+    fn directory_size_matches_the_encoded_size() {
         let names: Vec<Vec<u8>> =
             (0..3000).map(|number| format!("{number:0>0$}", 1 + number % 250).into_bytes()).collect();
         for count in [0, 1, 2, 30, 300, 3000] {
@@ -243,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn the_size_of_attributes_is_known_before_they_are_encoded() {
+    fn attributes_size_matches_the_encoded_size() {
         let mut found = Attributes::new();
         assert_eq!(attributes(&found).len(), 0);
         for length in 0..9 {

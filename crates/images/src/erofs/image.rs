@@ -1,4 +1,4 @@
-//! Writes an image: the content of files first, in the order in which it comes, then directories and inodes, and the superblock.
+//! Writes an EROFS image: file data first, in archive order, then directories and inodes, and finally the superblock.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -8,25 +8,25 @@ use std::os::unix::fs::FileExt as _;
 use super::format::{self, BLOCK, HOLE, INODE, Inode, Layout, Name, ROOT_SLOT, SLOT, Superblock};
 use super::tree::{Content, Id, Node, ROOT, Sparse, Tree};
 
-/// How much is written at once: what stays in the processor's cache until it is written.
+/// Write buffer size, small enough to stay in the CPU cache.
 const BUFFER: usize = 128 << 10;
-/// After how much the kernel is asked to begin writing to the disk, so that the sync at the end is short.
+/// Start writeback after this many bytes, to keep the final fsync short.
 const WRITEBACK: u64 = 16 << 20;
 
 /// An image under construction.
 pub(super) struct ImageWriter {
     file: File,
     buffer: Box<[u8]>,
-    /// How much of the buffer is in use.
+    /// Number of buffer bytes in use.
     filled: usize,
-    /// Bytes in front of the buffer.
+    /// Number of bytes already flushed.
     written: u64,
-    /// Up to where the kernel was asked to write to the disk.
+    /// Offset up to which writeback has been started.
     started: u64,
     checksum: crc32fast::Hasher,
 }
 
-/// An error of the content's source and not of the image.
+/// Distinguishes errors reading the source from errors writing the image.
 pub(super) enum FillError {
     Source(io::Error),
     Ended,
@@ -34,7 +34,7 @@ pub(super) enum FillError {
 }
 
 impl ImageWriter {
-    /// Begins an image in an empty file.
+    /// Starts an image in an empty file.
     pub fn new(file: File) -> Self {
         Self {
             file,
@@ -46,12 +46,12 @@ impl ImageWriter {
         }
     }
 
-    /// Where the next byte goes.
+    /// Offset of the next byte.
     pub fn position(&self) -> u64 {
         self.written + self.filled as u64
     }
 
-    /// The number of the next block. What is written must end with a whole one.
+    /// The next block number. The current position must be block-aligned.
     pub fn block(&self) -> io::Result<u32> {
         u32::try_from(self.position() / BLOCK as u64)
             .ok()
@@ -103,7 +103,7 @@ impl ImageWriter {
         if self.filled == BUFFER { self.flush() } else { Ok(()) }
     }
 
-    /// Fills the present block with zeros.
+    /// Pads the current block with zeros.
     pub fn end_block(&mut self) -> io::Result<()> {
         let position = self.position();
         self.skip(position.next_multiple_of(BLOCK as u64) - position)
@@ -117,14 +117,14 @@ impl ImageWriter {
         self.filled = 0;
         if self.written - self.started >= WRITEBACK {
             let (from, count) = (self.started as libc::off64_t, (self.written - self.started) as libc::off64_t);
-            // SAFETY: the descriptor is open. A refusal only means that the sync at the end takes longer.
+            // SAFETY: the file descriptor is open. A failure only makes the final fsync slower.
             unsafe { libc::sync_file_range(self.file.as_raw_fd(), from, count, libc::SYNC_FILE_RANGE_WRITE) };
             self.started = self.written;
         }
         Ok(())
     }
 
-    /// Writes everything that is not content. Answers the length of the image and the checksum of its bytes, the first block last.
+    /// Writes all metadata. Returns the image size and its checksum, which covers the first block last.
     pub fn finish(mut self, tree: &Tree, uuid: [u8; 16]) -> io::Result<(u64, u32)> {
         let plan = Plan::new(tree, self.block()?)?;
         for (id, place) in &plan.places {
@@ -172,7 +172,7 @@ impl ImageWriter {
         Ok((self.written, self.checksum.finalize()))
     }
 
-    /// The addresses of a file's chunks.
+    /// Writes the block addresses of a file's chunks.
     fn chunks(&mut self, sparse: &Sparse) -> io::Result<()> {
         let mut next = 0;
         for &(first, count, block) in &sparse.runs {
@@ -193,30 +193,30 @@ impl ImageWriter {
     }
 }
 
-/// Where an inode and what belongs to it will be.
+/// The on-disk placement of an inode and its data.
 struct Place {
     layout: Layout,
-    /// Bytes of its content.
+    /// Data size in bytes.
     size: u64,
-    /// Blocks in front of the inodes that hold the content of a directory or link.
+    /// Number of blocks before the inode area that hold the data of this directory or symlink.
     own_blocks: u64,
-    /// How many of the last bytes of its content follow the inode.
+    /// Number of trailing data bytes stored inline after the inode.
     inlined: usize,
 }
 
-/// Where everything will be.
+/// The on-disk layout of all inodes.
 struct Plan {
-    /// In the order on disk.
+    /// In on-disk order.
     places: Vec<(Id, Place)>,
-    /// The place of each inode among all, by the number of its node, in slots.
+    /// The slot of each inode, indexed by node id.
     slots: Vec<u64>,
 }
 
-/// Stands in `slots` for what has no place yet.
+/// Marks an entry in `slots` as unassigned.
 const NOWHERE: u64 = u64::MAX;
 
 impl Plan {
-    /// Directories and links get blocks from `next_block` on.
+    /// Allocates blocks for directories and symlinks starting at `next_block`.
     fn new(tree: &Tree, mut next_block: u32) -> io::Result<Self> {
         let mut plan = Self { places: Vec::new(), slots: vec![NOWHERE; tree.len()] };
         let mut at = u64::from(ROOT_SLOT) * SLOT;
@@ -231,7 +231,7 @@ impl Plan {
             next_block = u32::try_from(u64::from(next_block) + place.own_blocks)
                 .map_err(|_| io::Error::from_raw_os_error(libc::EFBIG))?;
             let together = (INODE + attributes + place.inlined) as u64;
-            // What follows an inode may not cross the end of a block, and neither should the inode.
+            // Inline data must not cross a block boundary, and the inode should not either.
             let unbroken = if place.inlined > 0 { together } else { INODE as u64 };
             let room = BLOCK as u64 - at % BLOCK as u64;
             if unbroken > room {
@@ -251,7 +251,7 @@ impl Plan {
         Ok(plan)
     }
 
-    /// The content of a directory or link.
+    /// The data of a directory or symlink.
     fn content(&self, tree: &Tree, id: Id) -> Vec<u8> {
         match &tree.node(id).content {
             Content::Directory { .. } => {
@@ -264,7 +264,7 @@ impl Plan {
 
     fn links(&self, tree: &Tree, node: &Node) -> u32 {
         match &node.content {
-            // Its own name, its `.`, and the `..` of each directory in it.
+            // Count the entry in its parent, its own `.`, and the `..` of each subdirectory.
             Content::Directory { children, .. } => {
                 2 + children.values().filter(|child| tree.node(**child).is_directory()).count() as u32
             }
@@ -288,7 +288,7 @@ fn place(tree: &Tree, id: Id, attributes: usize, next_block: u32) -> Place {
         }
     };
     let rest = (size % BLOCK as u64) as usize;
-    // The root cannot move on to the next block: the superblock names its slot.
+    // The root cannot move to the next block, because the superblock refers to its slot.
     let before = if id == ROOT { usize::from(ROOT_SLOT) * SLOT as usize } else { 0 };
     if rest > 0 && before + INODE + attributes + rest <= BLOCK {
         Place { layout: Layout::Inline(next_block), size, own_blocks: size / BLOCK as u64, inlined: rest }
@@ -297,7 +297,7 @@ fn place(tree: &Tree, id: Id, attributes: usize, next_block: u32) -> Place {
     }
 }
 
-/// What is in a directory, sorted, with `.` and `..`.
+/// The sorted entries of a directory, including `.` and `..`.
 fn names(tree: &Tree, id: Id) -> Vec<Name<'_>> {
     let mut names = vec![Name { name: b".", id }, Name { name: b"..", id: tree.parent(id) }];
     names.extend(tree.children(id).into_iter().flatten().map(|(name, id)| Name { name, id: *id }));

@@ -1,8 +1,8 @@
-//! Layers as EROFS images: one file for each layer, written in one pass over its archive.
+//! Layers as EROFS images: one file per layer, written in a single pass over the archive.
 //!
-//! The content of files is written as it comes, each file from the start of a block. Inodes, directories and attributes follow at
-//! the end, and the superblock is written last. Only they are kept in memory. The format is that of the kernel's
-//! `fs/erofs/erofs_fs.h`, without compression.
+//! File data is streamed to the image, with each file block-aligned. Inodes, directories and xattrs follow at the end,
+//! and the superblock is written last. Only this metadata is held in memory. The format is defined by the kernel's
+//! `fs/erofs/erofs_fs.h`; compression is not used.
 
 mod attributes;
 mod format;

@@ -1,7 +1,7 @@
-//! Mounts images: through a loop device, or else the file itself (from Linux 6.12 on).
+//! Mounts EROFS images through a loop device, falling back to a file-backed mount (Linux 6.12 and later).
 //!
-//! Both read the image with direct I/O, or the page cache would hold each file twice. Loop devices come first, because
-//! only their files can be opened with `O_DIRECT`.
+//! Both read the image with direct I/O, so the page cache does not hold each file twice. Loop devices are preferred
+//! because only they let files be opened with `O_DIRECT`.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -12,21 +12,21 @@ use std::path::{Path, PathBuf};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 
-/// How often a free loop device is asked for: another process may take it first.
+/// Number of attempts to get a free loop device, since another process may claim it first.
 const LOOP_ATTEMPTS: usize = 100;
 
-/// Mounts an image on a directory, read-only. `label`: what SELinux takes its files for.
+/// Mounts an image read-only on a directory. `label` is the SELinux context for its files.
 ///
 /// # Errors
-/// When the kernel cannot, or the image is damaged.
+/// Fails if the kernel lacks support or the image is corrupt.
 pub(crate) fn mount_image(image: &Path, target: &Path, label: Option<&str>) -> io::Result<()> {
-    // The device is released with the mount, or here if there is none.
+    // The device is released on unmount, or here if the mount fails.
     let no_device = match loop_device(image) {
         Ok((_device, path)) => return Ok(mount_source(&path, target, label, None)?),
         Err(error) => error,
     };
     let mounted = match mount_source(image, target, label, Some("directio")) {
-        // The option is younger than mounts of files.
+        // The option was added to the kernel later than file-backed mounts.
         Err(Errno::EINVAL) => mount_source(image, target, label, None),
         result => result,
     };
@@ -34,21 +34,21 @@ pub(crate) fn mount_image(image: &Path, target: &Path, label: Option<&str>) -> i
 }
 
 fn mount_source(source: &Path, target: &Path, label: Option<&str>, option: Option<&str>) -> nix::Result<()> {
-    // Categories are separated by commas.
+    // Quote the label, because its categories are comma-separated.
     let context = label.map(|label| format!("context=\"{label}\""));
     let options = context.as_deref().into_iter().chain(option).collect::<Vec<_>>().join(",");
     let flags = MsFlags::MS_RDONLY | MsFlags::MS_NODEV | MsFlags::MS_NOSUID;
     mount(Some(source), target, Some("erofs"), flags, Some(options.as_str()))
 }
 
-/// `struct loop_config` of <linux/loop.h>, with `struct loop_info64` in it.
+/// `struct loop_config` from <linux/loop.h>, with `struct loop_info64` inlined.
 #[repr(C)]
 struct LoopConfig {
     file: u32,
     block_size: u32,
-    /// Device, inode, its device, offset, size limit.
+    /// Device, inode, rdevice, offset and size limit.
     numbers: [u64; 5],
-    /// Number, encryption and its key size.
+    /// Loop number, encryption type and key size.
     small: [u32; 3],
     flags: u32,
     names: [u8; 64 + 64 + 32],
@@ -56,10 +56,10 @@ struct LoopConfig {
     reserved: [u64; 8],
 }
 
-/// A loop device that ends with its last user.
+/// Attaches a loop device that detaches automatically on last close.
 fn loop_device(image: &Path) -> io::Result<(File, PathBuf)> {
-    /// `LOOP_CTL_GET_FREE`, `LOOP_CONFIGURE`, and `LO_FLAGS_READ_ONLY` with `LO_FLAGS_AUTOCLEAR` and
-    /// `LO_FLAGS_DIRECT_IO`, which the kernel drops if the file system cannot do it.
+    /// `LOOP_CTL_GET_FREE`, `LOOP_CONFIGURE`, and the flags `LO_FLAGS_READ_ONLY`, `LO_FLAGS_AUTOCLEAR` and
+    /// `LO_FLAGS_DIRECT_IO`. The kernel ignores the last one if the file system does not support it.
     const GET_FREE: u32 = 0x4C82;
     const CONFIGURE: u32 = 0x4C0A;
     const FLAGS: u32 = 1 | 4 | 16;
@@ -90,10 +90,8 @@ fn loop_device(image: &Path) -> io::Result<(File, PathBuf)> {
     Err(io::Error::new(io::ErrorKind::ResourceBusy, "other processes took every free loop device"))
 }
 
-/// Unmounts a directory. Containers that use the image keep it. What is not mounted is no error.
-///
-/// # Errors
-/// When the kernel refuses.
+/// Unmounts a directory. Containers that use the image keep access to it. A directory that is not mounted is not an
+/// error.
 pub(crate) fn unmount(target: &Path) -> io::Result<()> {
     match umount2(target, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW) {
         Err(Errno::EINVAL | Errno::ENOENT) => Ok(()),
@@ -101,10 +99,10 @@ pub(crate) fn unmount(target: &Path) -> io::Result<()> {
     }
 }
 
-/// Unmounts everything below a directory, the last mount first.
+/// Unmounts everything under a directory, in reverse mount order.
 ///
 /// # Errors
-/// When the mounts cannot be read or the kernel refuses.
+/// Fails if the mount table cannot be read or an unmount fails.
 pub(crate) fn unmount_below(directory: &Path) -> io::Result<()> {
     let directory = match directory.canonicalize() {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -121,14 +119,14 @@ pub(crate) fn unmount_below(directory: &Path) -> io::Result<()> {
     outcome
 }
 
-/// Whether something is mounted on a directory that lies in another one.
+/// Whether a directory is a mount point. It must have a parent directory.
 pub(crate) fn is_mounted(directory: &Path) -> io::Result<bool> {
     use std::os::unix::fs::MetadataExt as _;
     let above = directory.parent().unwrap_or(directory);
     Ok(fs::symlink_metadata(directory)?.dev() != fs::symlink_metadata(above)?.dev())
 }
 
-/// Whether this host can mount images for containers. Before Linux 5.19 they could not have user namespaces.
+/// Whether this host can mount images for containers. Before Linux 5.19 they did not work with user namespaces.
 pub(crate) fn is_supported(directory: &Path) -> bool {
     let try_it = || -> io::Result<()> {
         let place = tempfile::TempDir::with_prefix_in("probe-", directory)?;
@@ -144,7 +142,7 @@ pub(crate) fn is_supported(directory: &Path) -> bool {
     match try_it() {
         Ok(()) => true,
         Err(error) => {
-            tracing::info!(%error, "layers are kept as directories, because this host cannot mount EROFS images");
+            tracing::info!(%error, "storing layers as directories because this host cannot mount EROFS images");
             false
         }
     }
@@ -156,7 +154,7 @@ fn kernel() -> Option<(u32, u32)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-/// A path of mountinfo, in which blanks and backslashes are octal numbers.
+/// Decodes a mountinfo path, in which whitespace and backslashes are escaped as octal.
 fn unescaped(text: &[u8]) -> PathBuf {
     let mut path = Vec::with_capacity(text.len());
     let mut left = text;
@@ -190,7 +188,7 @@ mod tests {
         let size = fs::metadata(root.join("hole")).map(|found| found.len());
         unmount(&root).unwrap();
         assert_eq!(size.unwrap(), 4096);
-        // The device ends with the mount.
+        // Unmounting releases the device.
         let backing = Path::new("/sys/block").join(path.file_name().unwrap()).join("loop/backing_file");
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         while fs::read_to_string(&backing).is_ok_and(|file| file.trim() == image.to_str().unwrap()) {
@@ -200,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_mounts_are_read_as_the_kernel_writes_them() {
+    fn mountinfo_paths_are_unescaped() {
         assert_eq!(unescaped(b"/a\\040b\\134c\\"), Path::new("/a b\\c\\"));
     }
 }

@@ -1,4 +1,4 @@
-//! Images beside directories of the same archives, as the kernel shows them.
+//! Compares mounted EROFS images with directories unpacked from the same archives.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ffi::CString;
@@ -16,10 +16,10 @@ use crate::tar_reader::TarReader;
 use crate::unpack::tests::{Archive, hostile_path, refused_archives};
 use crate::unpack::{UnpackError, UnpackLimits, Unpacked};
 
-/// A time that no archive here has, for what archives do not describe.
+/// Default timestamp for entries that an archive does not describe. No test archive uses it.
 const NOW: (i64, u32) = (4_000_000_000, 0);
 
-/// An image in a directory of its own, mounted while this lives.
+/// An image in its own temporary directory, mounted until dropped.
 struct Mounted {
     directory: tempfile::TempDir,
     note: ImageNote,
@@ -56,7 +56,7 @@ fn attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     let path = CString::new(path.as_os_str().as_bytes()).unwrap();
     let mut names = vec![0u8; 65536];
     let mut value = vec![0u8; 65536];
-    // SAFETY: the path ends with a zero byte and the buffer is as long as stated.
+    // SAFETY: the path is NUL-terminated and the length matches the buffer.
     let length = unsafe { libc::llistxattr(path.as_ptr(), names.as_mut_ptr().cast(), names.len()) };
     let length = usize::try_from(length).unwrap();
     let mut found = BTreeMap::new();
@@ -69,7 +69,7 @@ fn attributes(path: &Path) -> BTreeMap<Vec<u8>, Vec<u8>> {
     found
 }
 
-/// Everything below a directory, and the directory itself, with all that programs can see of it.
+/// Describes a directory and everything under it, including all metadata visible to programs.
 fn seen(root: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     let mut first_names = HashMap::new();
@@ -92,7 +92,7 @@ fn seen(root: &Path) -> BTreeMap<PathBuf, String> {
         };
         let name = path.strip_prefix(root).unwrap().to_owned();
         let first: &mut PathBuf = first_names.entry(about.ino()).or_insert_with(|| name.clone());
-        // What an archive does not describe has the time of its unpacking.
+        // Entries that the archive does not describe get the time of unpacking.
         let time = if about.mtime() > 1_750_000_000 {
             "now".to_owned()
         } else {
@@ -112,7 +112,7 @@ fn seen(root: &Path) -> BTreeMap<PathBuf, String> {
     found
 }
 
-/// Unpacks an archive both ways. The results must be the same, also if it is refused.
+/// Unpacks an archive both ways and checks that the results, including errors, match.
 fn compare(archive: &Archive) -> Result<(), TestCaseError> {
     let (_temporary, root, expected) = archive.unpack();
     match (expected, Mounted::new(&archive.0)) {
@@ -135,7 +135,7 @@ fn compare(archive: &Archive) -> Result<(), TestCaseError> {
     Ok(())
 }
 
-/// The opinion of erofs-utils.
+/// Validates the image with erofs-utils.
 fn check(image: &Path) {
     let output = stack_testenv::command("fsck.erofs").arg(image).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -150,7 +150,7 @@ fn access_list(entries: &[(u16, u16, u32)]) -> Vec<u8> {
 }
 
 #[test]
-fn an_image_is_what_a_directory_would_be() {
+fn image_matches_the_unpacked_directory() {
     let capability = [1u8, 0, 0, 2, 0, 4, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let none = u32::MAX;
     let list = access_list(&[(1, 7, none), (2, 6, 1000), (4, 5, none), (16, 5, none), (32, 0, none)]);
@@ -266,7 +266,7 @@ fn an_image_is_what_a_directory_would_be() {
 }
 
 #[test]
-fn files_keep_their_holes() {
+fn sparse_files_keep_their_holes() {
     for (size, map) in [
         ("10000000", "5000000,3"),
         ("5000", "0,3"),
@@ -291,7 +291,7 @@ fn files_keep_their_holes() {
 }
 
 #[test]
-fn what_a_directory_refuses_an_image_refuses() {
+fn image_and_directory_reject_the_same_archives() {
     for (archive, told) in refused_archives() {
         if let Err(error) = compare(&archive) {
             panic!("{told}: {error}");
@@ -300,7 +300,7 @@ fn what_a_directory_refuses_an_image_refuses() {
 }
 
 #[test]
-fn a_changed_byte_is_found() {
+fn changed_byte_is_detected() {
     use std::os::unix::fs::FileExt as _;
     let archive = Archive::default().file("a", &[1; 10_000]).directory("d");
     let (mounted, _) = Mounted::new(&archive.0).unwrap();
@@ -318,8 +318,8 @@ fn a_changed_byte_is_found() {
 }
 
 #[test]
-fn the_root_has_an_inode_number_whatever_its_size() {
-    // Around the size at which its entries no longer fit behind its inode.
+fn root_has_an_inode_number_at_any_size() {
+    // Sizes around the point where the entries no longer fit inline after the inode.
     for count in [0, 245, 246, 247, 250, 251] {
         let archive = (0..count).fold(Archive::default(), |archive, name| archive.file(&format!("{name:04}"), b""));
         let (mounted, _) = Mounted::new(&archive.0).unwrap();
@@ -337,7 +337,7 @@ fn files_can_be_opened_for_direct_io() {
 }
 
 #[test]
-fn a_link_in_place_of_a_directory_has_no_effect_on_others() {
+fn symlink_replacing_a_directory_does_not_affect_others() {
     let archive = Archive::default().directory("d").directory("d/a").symlink("d", "../..").file("a/f", b"");
     compare(&archive).unwrap();
 }
@@ -345,7 +345,7 @@ fn a_link_in_place_of_a_directory_has_no_effect_on_others() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 400, ..ProptestConfig::default() })]
     #[test]
-    fn any_archive_gives_the_same_both_ways(
+    fn any_archive_unpacks_the_same_both_ways(
         entries in prop::collection::vec((0u8..8, hostile_path(), hostile_path(), 0u16..8192), 1..16)
     ) {
         let mut archive = Archive::default();
@@ -364,7 +364,7 @@ proptest! {
     }
 
     #[test]
-    fn a_damaged_archive_is_refused_or_unpacked(
+    fn corrupt_archive_is_rejected_or_unpacked(
         changes in prop::collection::vec((0usize..20_000, any::<u8>()), 1..6), cut in 0usize..20_000
     ) {
         let mut archive = Archive::default()

@@ -1,5 +1,5 @@
-//! Pure. The names of a layer in memory. They are resolved as the kernel resolves them below a directory (`openat2`,
-//! RESOLVE_IN_ROOT), with its error numbers, because `unpack.rs` has the kernel do it.
+//! Pure. A layer's directory tree in memory. Paths resolve as with `openat2` and RESOLVE_IN_ROOT, with the same errno
+//! values, to match `unpack.rs`, which uses the kernel for this.
 
 use std::collections::BTreeMap;
 
@@ -7,15 +7,15 @@ use nix::errno::Errno;
 
 use super::attributes::Attributes;
 
-/// The number of a node; the root is 0.
+/// A node index. The root is 0.
 pub(super) type Id = u32;
 /// The root directory.
 pub(super) const ROOT: Id = 0;
-/// The longest name of a file (`NAME_MAX`).
+/// Maximum file name length (`NAME_MAX`).
 const NAME_LIMIT: usize = 255;
-/// How many symbolic links one name may pass through (`MAXSYMLINKS`).
+/// Maximum number of symlinks followed while resolving a path (`MAXSYMLINKS`).
 const LINK_LIMIT: usize = 40;
-/// What a node and its name take beside the bytes of the name.
+/// Memory overhead per node and directory entry, excluding the name itself.
 const NODE_BYTES: usize = 128;
 
 /// A file of any kind.
@@ -25,52 +25,51 @@ pub(super) struct Node {
     pub mode: u16,
     pub user: u32,
     pub group: u32,
-    /// Seconds since 1970 and nanoseconds.
+    /// Seconds and nanoseconds since the Unix epoch.
     pub modified: (i64, u32),
-    /// How many names it has.
+    /// Hard link count.
     pub links: u32,
     pub attributes: Option<Box<Attributes>>,
     pub content: Content,
 }
 
-/// What a node holds.
 #[derive(Debug)]
 pub(super) enum Content {
     Directory {
         parent: Id,
         children: BTreeMap<Box<[u8]>, Id>,
     },
-    /// A regular file whose bytes are together, from the start of a block.
+    /// A regular file stored contiguously from the start of a block.
     File {
         size: u64,
         first_block: u32,
     },
-    /// A regular file with holes.
+    /// A sparse regular file.
     Sparse(Box<Sparse>),
     Symlink(Box<[u8]>),
-    /// A device, as the kernel encodes its numbers; 0 for a pipe.
+    /// A device number in the kernel's encoding, or 0 for a FIFO.
     Special(u32),
 }
 
-/// A file of chunks that are somewhere or nowhere.
+/// A chunk-based file in which each chunk is either allocated or a hole.
 #[derive(Debug)]
 pub(super) struct Sparse {
     pub size: u64,
     /// A chunk has `1 << chunk_bits` blocks.
     pub chunk_bits: u8,
-    /// Chunks that are there, one after the other: the first chunk, how many, and the first block.
+    /// Runs of allocated chunks: first chunk, chunk count and first block.
     pub runs: Vec<(u64, u64, u32)>,
 }
 
 /// All files of a layer.
 pub(super) struct Tree {
     nodes: Vec<Node>,
-    /// About how much memory it takes.
+    /// Approximate memory usage.
     bytes: usize,
 }
 
 impl Node {
-    /// A new file of root's.
+    /// Creates a node owned by root.
     pub fn new(mode: u16, modified: (i64, u32), content: Content) -> Self {
         Self { mode, user: 0, group: 0, modified, links: 0, attributes: None, content }
     }
@@ -103,17 +102,17 @@ impl Tree {
         &mut self.nodes[id as usize]
     }
 
-    /// How many there are, with those that were replaced.
+    /// Number of nodes, including replaced ones.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// About how much memory the tree takes.
+    /// Approximate memory usage of the tree.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Counts memory that a node takes beside its name.
+    /// Accounts for memory that a node uses in addition to its name.
     pub fn add_bytes(&mut self, bytes: usize) {
         self.bytes += bytes;
     }
@@ -125,7 +124,7 @@ impl Tree {
         }
     }
 
-    /// What has this name in a directory. Links are not followed.
+    /// Looks up a name in a directory without following symlinks.
     pub fn child(&self, directory: Id, name: &[u8]) -> Option<Id> {
         self.children(directory)?.get(name).copied()
     }
@@ -137,7 +136,7 @@ impl Tree {
         }
     }
 
-    /// How many directories are above it.
+    /// Number of ancestor directories.
     pub fn depth(&self, mut directory: Id) -> usize {
         let mut depth = 0;
         while directory != ROOT {
@@ -147,7 +146,7 @@ impl Tree {
         depth
     }
 
-    /// The directory that a path leads to, through symbolic links. Nothing leads out of the root.
+    /// Resolves a path to a directory, following symlinks. The path cannot escape the root.
     pub fn find_directory(&self, path: &[u8]) -> Result<Id, Errno> {
         if path.len() >= libc::PATH_MAX as usize {
             return Err(Errno::ENAMETOOLONG);
@@ -184,7 +183,7 @@ impl Tree {
         Ok(at)
     }
 
-    /// Puts a new node into a directory, as the kernel makes a file. In a directory with the set-gid bit it gets the group.
+    /// Creates a node in a directory. As in the kernel, it inherits the group if the directory has the setgid bit.
     pub fn make(&mut self, directory: Id, name: &[u8], mut node: Node) -> Result<Id, Errno> {
         let above = self.node(directory);
         if above.mode & 0o2000 != 0 {
@@ -202,12 +201,11 @@ impl Tree {
         Ok(id)
     }
 
-    /// Makes a directory.
     pub fn make_directory(&mut self, above: Id, name: &[u8], mode: u16, now: (i64, u32)) -> Result<Id, Errno> {
         self.make(above, name, Node::directory(mode, now, above))
     }
 
-    /// Gives a node one more name.
+    /// Adds a hard link to a node.
     pub fn link(&mut self, id: Id, directory: Id, name: &[u8]) -> Result<(), Errno> {
         if name.len() > NAME_LIMIT {
             return Err(Errno::ENAMETOOLONG);
@@ -224,7 +222,7 @@ impl Tree {
         Ok(())
     }
 
-    /// Takes a name away, and with a directory everything in it.
+    /// Removes a directory entry, recursively for a directory.
     pub fn remove(&mut self, directory: Id, name: &[u8]) {
         let Content::Directory { children, .. } = &mut self.node_mut(directory).content else { return };
         let Some(id) = children.remove(name) else { return };
@@ -252,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_resolved_as_the_kernel_does() {
+    fn paths_resolve_as_in_the_kernel() {
         let (tree, directory) = with_link(b"../../../../a/./");
         assert_eq!(tree.find_directory(b"a/b/link"), Ok(directory));
         assert_eq!(tree.find_directory(b"a/b/link/b/link/"), Ok(directory));
@@ -266,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_directory_takes_its_names_from_linked_files() {
+    fn removing_a_directory_decrements_link_counts() {
         let (mut tree, directory) = with_link(b"x");
         let file = tree.make(directory, b"f", Node::new(0o100_644, (0, 0), Content::Special(0))).unwrap();
         tree.link(file, ROOT, b"g").unwrap();

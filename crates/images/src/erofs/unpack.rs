@@ -1,5 +1,5 @@
-//! Unpacks the archive of a layer to an image. The result is what `unpack.rs` of the crate makes of it as a directory, except
-//! that new files get no access list from the directory that they are in.
+//! Unpacks a layer archive into an EROFS image. The result matches the directory that the crate's top-level `unpack.rs`
+//! produces, except that new files do not inherit their directory's default ACL.
 
 use std::fs::File;
 use std::io::{self, Read};
@@ -16,27 +16,27 @@ use crate::unpack::{
     place, refused,
 };
 
-/// How much memory the names and attributes of a layer may take.
+/// Memory limit for a layer's names and xattrs.
 const MEMORY_LIMIT: usize = 1 << 30;
-/// The longest file with holes, as on ext4.
+/// Maximum sparse file size, the same as on ext4.
 const SPARSE_LIMIT: u64 = 16 << 40;
-/// How large chunks may be: `1 << 20` blocks.
+/// Maximum chunk size: `1 << 20` blocks.
 const CHUNK_BITS_LIMIT: u8 = 20;
 
-/// What is noted of an image, to find damage.
+/// Metadata recorded to detect corruption of an image.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub(crate) struct ImageNote {
-    /// Length of the image.
+    /// Image size in bytes.
     pub length: u64,
-    /// CRC-32 of everything after the first block, and then the first block.
+    /// CRC-32 of everything after the first block, followed by the first block.
     pub checksum: u32,
 }
 
-/// Unpacks an archive to an image in `file`, which is empty. The archive is read to its end marker. `now` is the time of what the
-/// archive does not describe.
+/// Unpacks an archive into an image in the empty `file`, reading up to the end-of-archive marker. `now` is the
+/// timestamp for entries that the archive does not describe.
 ///
 /// # Errors
-/// When the archive is damaged or hostile, or the disk refuses.
+/// Fails if the archive is corrupt or malicious, or on an I/O error.
 pub(crate) fn unpack<R: Read>(
     archive: &mut TarReader<R>,
     file: File,
@@ -57,7 +57,7 @@ pub(crate) fn unpack<R: Read>(
         unpacker.entry(&entry, archive)?;
     }
     if unpacker.lost_attributes > 0 {
-        tracing::warn!(count = unpacker.lost_attributes, "some extended attributes of a layer are not possible");
+        tracing::warn!(count = unpacker.lost_attributes, "some extended attributes of a layer could not be set");
     }
     let (length, checksum) =
         unpacker.image.finish(&unpacker.tree, uuid).map_err(|source| io_failure("write the image of", b"/", source))?;
@@ -67,7 +67,7 @@ pub(crate) fn unpack<R: Read>(
 struct Unpacker {
     tree: Tree,
     image: ImageWriter,
-    /// The directory that the last entry was put into.
+    /// Cached parent directory of the previous entry.
     parent: Option<(Vec<u8>, Id)>,
     unpacked: Unpacked,
     limits: UnpackLimits,
@@ -100,10 +100,10 @@ impl Unpacker {
         Ok(())
     }
 
-    /// The root directory itself.
+    /// Handles the entry for the root directory.
     fn root_entry(&mut self, entry: &Entry) -> Result<(), UnpackError> {
         if entry.kind != Kind::Directory {
-            return Err(refused(&entry.path, "the root can only be a directory"));
+            return Err(refused(&entry.path, "the root must be a directory"));
         }
         self.unpacked.describes_root = true;
         self.describe(entry, ROOT)
@@ -114,14 +114,14 @@ impl Unpacker {
             self.set_opaque(parent);
             return Ok(());
         }
-        // Further names of this form are aufs' own bookkeeping and describe nothing of the image.
+        // Other names with this prefix are aufs metadata and not part of the image.
         if hidden.starts_with(WHITEOUT) {
             return Ok(());
         }
         if matches!(hidden, b"" | b"." | b"..") {
-            return Err(refused(&entry.path, "a whiteout needs the name of a file"));
+            return Err(refused(&entry.path, "a whiteout must name a file"));
         }
-        // A whiteout never hides what its own layer brings, only what is below that.
+        // A whiteout only hides files in lower layers, never files in its own layer.
         match self.tree.child(parent, hidden) {
             Some(present) if self.tree.node(present).is_directory() => self.set_opaque(present),
             Some(_) => {}
@@ -129,7 +129,7 @@ impl Unpacker {
                 let node = Node::new(0o020_000, self.now, Content::Special(0));
                 self.tree
                     .make(parent, hidden, node)
-                    .map_err(|errno| failure("make the whiteout", &entry.path, errno))?;
+                    .map_err(|errno| failure("create the whiteout", &entry.path, errno))?;
             }
         }
         Ok(())
@@ -139,7 +139,7 @@ impl Unpacker {
         match entry.kind {
             Kind::File => {
                 let content = self.file(entry, data)?;
-                self.replace(entry, parent, name, "make the file", 0o100_000, content)
+                self.replace(entry, parent, name, "create the file", 0o100_000, content)
             }
             Kind::Directory => self.directory_entry(entry, parent, name),
             Kind::HardLink => self.hard_link(entry, parent, name),
@@ -153,11 +153,11 @@ impl Unpacker {
                     () => None,
                 };
                 if let Some(errno) = errno {
-                    return Err(failure("make the symbolic link", &entry.path, errno));
+                    return Err(failure("create the symbolic link", &entry.path, errno));
                 }
                 self.tree.add_bytes(entry.link.len());
                 let content = Content::Symlink(entry.link.as_slice().into());
-                self.replace(entry, parent, name, "make the symbolic link", 0o120_000, content)
+                self.replace(entry, parent, name, "create the symbolic link", 0o120_000, content)
             }
             Kind::CharacterDevice | Kind::BlockDevice | Kind::Fifo => {
                 let (kind, numbers) = match entry.kind {
@@ -166,14 +166,14 @@ impl Unpacker {
                     _ => (0o010_000, (0, 0)),
                 };
                 let device =
-                    format::device(numbers).ok_or_else(|| failure("make the node", &entry.path, Errno::EINVAL))?;
-                self.replace(entry, parent, name, "make the node", kind, Content::Special(device))
+                    format::device(numbers).ok_or_else(|| failure("create the node", &entry.path, Errno::EINVAL))?;
+                self.replace(entry, parent, name, "create the node", kind, Content::Special(device))
             }
             Kind::Unknown(_) => Err(refused(&entry.path, "its type is unknown")),
         }
     }
 
-    /// Makes something under a name; what is there already makes room, as a later entry of an archive wins.
+    /// Creates an entry, replacing any existing one, because later archive entries take precedence.
     fn replace(
         &mut self,
         entry: &Entry,
@@ -215,7 +215,7 @@ impl Unpacker {
         let chunk_bits = chunk_bits(entry.size, segments);
         let chunk = (BLOCK as u64) << chunk_bits;
         let mut runs: Vec<(u64, u64, u32)> = Vec::new();
-        // Up to where chunks are written, and the bytes that are written.
+        // The end of the chunks written so far, and the current byte offset.
         let (mut end, mut at) = (0, 0);
         for segment in segments.iter().filter(|segment| segment.length > 0) {
             let (first, last) = (segment.offset / chunk, (segment.offset + segment.length).div_ceil(chunk));
@@ -225,7 +225,7 @@ impl Unpacker {
                 skipped
             };
             if runs.is_empty() || first > end {
-                // The end of the chunk before, and a run of its own.
+                // Finish the previous chunk and start a new run.
                 write(image, &mut at, end * chunk)?;
                 at = first * chunk;
                 let block = image.block().map_err(|source| io_failure("write", &entry.path, source))?;
@@ -239,7 +239,7 @@ impl Unpacker {
                 run.1 = end - run.0;
             }
         }
-        // Blocks behind the end of the file are never read.
+        // Blocks past the end of the file are never read.
         let rest = (end * chunk).min(entry.size.next_multiple_of(BLOCK as u64));
         image.skip(rest - at).map_err(FillError::Image).map_err(failed)?;
         self.tree.add_bytes(runs.len() * size_of::<(u64, u64, u32)>());
@@ -251,10 +251,10 @@ impl Unpacker {
         if let Some(present) = present.filter(|present| self.tree.node(*present).is_directory()) {
             return self.describe(entry, present);
         }
-        // A whiteout before it hid the name below; a directory in its place must go on hiding it.
+        // A directory that replaces a whiteout must be opaque, so that the lower layers stay hidden.
         let hides = present.is_some_and(|present| self.tree.node(present).is_whiteout());
         self.tree.remove(parent, name);
-        let made = self.make_directory(parent, name, 0o700, &entry.path, "make the directory")?;
+        let made = self.make_directory(parent, name, 0o700, &entry.path, "create the directory")?;
         if hides {
             self.set_opaque(made);
         }
@@ -262,33 +262,33 @@ impl Unpacker {
     }
 
     fn hard_link(&mut self, entry: &Entry, parent: Id, name: &[u8]) -> Result<(), UnpackError> {
-        let target = place(&entry.link).map_err(|_| refused(&entry.path, "its target's name is not acceptable"))?;
+        let target = place(&entry.link).map_err(|_| refused(&entry.path, "its target has an invalid name"))?;
         if target.name.is_empty() {
-            return Err(refused(&entry.path, "a hard link cannot name the root"));
+            return Err(refused(&entry.path, "a hard link cannot point to the root"));
         }
         let target_parent = self
             .tree
             .find_directory(&target.parent)
-            .map_err(|errno| failure("find the target's directory of the hard link", &entry.path, errno))?;
+            .map_err(|errno| failure("find the target directory of the hard link", &entry.path, errno))?;
         let find = |tree: &Tree| {
             tree.child(target_parent, target.name)
                 .ok_or_else(|| failure("find the target of the hard link", &entry.path, Errno::ENOENT))
         };
         let id = find(&self.tree)?;
         if self.tree.node(id).is_directory() {
-            return Err(refused(&entry.path, "a hard link cannot name a directory"));
+            return Err(refused(&entry.path, "a hard link cannot point to a directory"));
         }
         // A link to itself must not remove its own target.
         if self.tree.child(parent, name) == Some(id) {
             return Ok(());
         }
         self.tree.remove(parent, name);
-        // The target may have been in the directory that made room.
+        // The target may have been inside the directory that was just replaced.
         let id = find(&self.tree)?;
-        self.tree.link(id, parent, name).map_err(|errno| failure("make the hard link", &entry.path, errno))
+        self.tree.link(id, parent, name).map_err(|errno| failure("create the hard link", &entry.path, errno))
     }
 
-    /// Owner, mode, time and attributes.
+    /// Applies the owner, mode, mtime and xattrs.
     fn describe(&mut self, entry: &Entry, id: Id) -> Result<(), UnpackError> {
         let node = self.tree.node_mut(id);
         (node.user, node.group, node.modified) = (entry.user, entry.group, entry.modified);
@@ -300,7 +300,7 @@ impl Unpacker {
         let mut lost = 0;
         for (name, value) in entry.attributes.iter().filter(|(name, _)| is_kept(name)) {
             if name.contains(&0) {
-                return Err(refused(&entry.path, "an attribute's name holds a zero byte"));
+                return Err(refused(&entry.path, "an attribute name contains a NUL byte"));
             }
             match attributes::set(&mut mode, &mut attributes, name, value) {
                 Ok(()) => {}
@@ -328,7 +328,7 @@ impl Unpacker {
         self.tree.add_bytes(256);
     }
 
-    /// The directory of an entry, made where the archive did not describe it.
+    /// Resolves an entry's parent directory, creating it if the archive did not describe it.
     fn directory(&mut self, path: &[u8], entry: &[u8], links: usize) -> Result<Id, UnpackError> {
         match self.tree.find_directory(path) {
             Ok(directory) => return Ok(directory),
@@ -336,16 +336,16 @@ impl Unpacker {
             Err(errno) => return Err(failure("open the directory of", entry, errno)),
         }
         if links > LINK_LIMIT {
-            return Err(refused(entry, "too many symbolic links lead to it"));
+            return Err(refused(entry, "its path has too many levels of symbolic links"));
         }
         let split = path.iter().rposition(|&byte| byte == b'/');
         let (above, name) = split.map_or((&b""[..], path), |at| (&path[..at], &path[at + 1..]));
         let above_directory = self.directory(above, entry, links)?;
         let present = self.tree.child(above_directory, name);
         if present.is_none() && name != b".." {
-            return self.make_directory(above_directory, name, 0o755, entry, "make the directory of");
+            return self.make_directory(above_directory, name, 0o755, entry, "create the directory of");
         }
-        // A symbolic link to what this layer does not hold: make that, inside the root like everything.
+        // Dangling symlink in this layer: create its target, confined to the root.
         let Some(Content::Symlink(target)) = present.map(|present| &self.tree.node(present).content) else {
             return Err(failure("follow the link to the directory of", entry, Errno::EINVAL));
         };
@@ -373,13 +373,13 @@ impl Unpacker {
         let made =
             self.tree.make_directory(above, name, mode, self.now).map_err(|errno| failure(action, entry, errno))?;
         if self.tree.depth(made) > DEPTH_LIMIT {
-            return Err(refused(entry, "its directory is too deep"));
+            return Err(refused(entry, "its directory is nested too deeply"));
         }
         Ok(made)
     }
 }
 
-/// The size of chunks for which the addresses of all chunks and the content of those with data take the least space.
+/// Picks the chunk size that minimizes the combined size of the chunk table and the allocated chunks.
 fn chunk_bits(size: u64, segments: &[Segment]) -> u8 {
     let cost = |bits: u8| {
         let chunk = (BLOCK as u64) << bits;
@@ -394,7 +394,7 @@ fn chunk_bits(size: u64, segments: &[Segment]) -> u8 {
     (0..=CHUNK_BITS_LIMIT).min_by_key(|bits| cost(*bits)).unwrap_or(0)
 }
 
-/// Writes a small image with everything that a kernel may not support.
+/// Writes a small image that uses every feature that a kernel might not support.
 pub(crate) fn probe(file: File) -> Result<(), UnpackError> {
     let mut tree = Tree::new((0, 0));
     let hole = Sparse { size: BLOCK as u64, chunk_bits: 0, runs: Vec::new() };
@@ -404,7 +404,7 @@ pub(crate) fn probe(file: File) -> Result<(), UnpackError> {
     Ok(())
 }
 
-/// Whether a file is the image that was noted.
+/// Whether a file matches the recorded size and checksum.
 pub(crate) fn is_whole(file: &File, note: ImageNote) -> io::Result<bool> {
     use std::os::unix::fs::FileExt as _;
     if file.metadata()?.len() != note.length {

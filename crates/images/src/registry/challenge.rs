@@ -1,23 +1,23 @@
-//! Pure. The `WWW-Authenticate` header of registries (RFC 9110 section 11.6.1, and the token authentication of the distribution
-//! project).
+//! Pure. Parses a registry's `WWW-Authenticate` header (RFC 9110 section 11.6.1 and the distribution project's token
+//! authentication).
 
-/// How to get in.
+/// An authentication challenge.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Challenge {
-    /// A name and a password with each request.
+    /// Send a username and password with each request.
     Basic,
-    /// A token from another service.
+    /// Get a token from a token service.
     Bearer {
-        /// That service's address.
+        /// The URL of the token service.
         realm: String,
-        /// What the token is for.
+        /// The service that the token is for.
         service: Option<String>,
-        /// What it shall allow.
+        /// The access that the token should grant.
         scope: Option<String>,
     },
 }
 
-/// The first challenge of a header that is understood; a token is preferred to a password.
+/// Returns the first supported challenge, preferring Bearer over Basic.
 #[must_use]
 pub fn parse<'a>(headers: impl Iterator<Item = &'a str>) -> Option<Challenge> {
     let mut basic = false;
@@ -43,7 +43,7 @@ pub fn parse<'a>(headers: impl Iterator<Item = &'a str>) -> Option<Challenge> {
     basic.then_some(Challenge::Basic)
 }
 
-/// `key=value, key="value"` up to the next scheme, and what follows.
+/// Parses `key=value, key="value"` up to the next scheme. Also returns the remaining input.
 fn parameters(text: &str) -> (Vec<(String, String)>, &str) {
     let mut found = Vec::new();
     let mut rest = text;
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn challenges_of_registries_are_understood() {
+    fn parses_registry_challenges() {
         let bearer = |realm: &str, service: Option<&str>, scope: Option<&str>| {
             Some(Challenge::Bearer {
                 realm: realm.into(),

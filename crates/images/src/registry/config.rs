@@ -1,4 +1,4 @@
-//! Registry settings, and HTTP clients for them.
+//! Registry settings and the HTTP clients built from them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -14,28 +14,28 @@ use super::session::is_loopback;
 use super::{no_proxy, tls};
 use stack_oci::document::Platform;
 
-/// What an operator says about registries.
+/// Operator-provided registry settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RegistryConfig {
-    /// For a registry (`docker.io`, `registry.example:5000`), addresses that hold the same content and are asked first,
-    /// in order: `https://mirror.example` or, where it is trusted, `http://…`. Credentials are never sent to them.
+    /// Mirrors for each registry (`docker.io`, `registry.example:5000`), tried in order before the registry:
+    /// `https://mirror.example`, or `http://…` if it is trusted. Credentials are never sent to mirrors.
     pub mirrors: BTreeMap<String, Vec<String>>,
-    /// Registries that may be spoken to without TLS, as `host` or `host:port`. Loopback addresses always may.
+    /// Registries that may be accessed without TLS, as `host` or `host:port`. Loopback addresses are always allowed.
     pub insecure: BTreeSet<String>,
-    /// Files of certificate authorities (PEM) that are trusted beside the system's.
+    /// PEM files with CA certificates to trust in addition to the system's.
     pub certificate_authorities: Vec<PathBuf>,
-    /// For a registry, the program that knows its credentials where none are given: `ecr-login` is
-    /// `docker-credential-ecr-login`, and a path is a program anywhere.
+    /// The credential helper for each registry, used when no credentials are given. `ecr-login` means
+    /// `docker-credential-ecr-login`; a path is run as is.
     pub credential_helpers: BTreeMap<String, String>,
-    /// The platform whose images are pulled; nothing means this host's.
+    /// The platform to pull images for. Defaults to this host's.
     pub platform: Option<Platform>,
-    /// How long a connection may take to be made.
+    /// Timeout for establishing a connection.
     pub connect_timeout: Duration,
-    /// How long a transfer may stand still.
+    /// Timeout for a transfer that makes no progress.
     pub stall_timeout: Duration,
-    /// How many times in a row something is tried without getting any further.
+    /// Maximum number of consecutive attempts without progress.
     pub attempts: u32,
-    /// The pause after the first failure; each further one is twice as long.
+    /// Initial retry backoff. It doubles after each failure.
     pub first_pause: Duration,
 }
 
@@ -55,70 +55,57 @@ impl Default for RegistryConfig {
     }
 }
 
-/// Why the configuration cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryConfigError {
-    /// A mirror is no address.
     #[error(
-        "mirror `{mirror}` of registry `{registry}` is not an address like `https://mirror.example`, without a name, password or query"
+        "mirror `{mirror}` of registry `{registry}` must be a URL like `https://mirror.example`, without a \
+         username, password or query"
     )]
     BadMirror {
-        /// For which registry.
         registry: String,
-        /// What was given, without a name and a password.
+        /// The configured value, with credentials removed.
         mirror: String,
     },
-    /// A file of certificate authorities cannot be read.
-    #[error("cannot read the certificate authorities in {path}")]
-    Unreadable {
-        /// Its path.
-        path: PathBuf,
-        /// The answer.
-        source: std::io::Error,
-    },
-    /// A file of certificate authorities holds none.
-    #[error("{path} holds no certificate in PEM form")]
-    NoCertificate {
-        /// Its path.
-        path: PathBuf,
-    },
+    #[error("cannot read the CA certificates in {path}")]
+    Unreadable { path: PathBuf, source: std::io::Error },
+    #[error("{path} contains no PEM certificate")]
+    NoCertificate { path: PathBuf },
     /// A configured CA certificate is malformed.
-    #[error("cannot use the certificate authorities for registries")]
+    #[error("cannot use the CA certificates configured for registries")]
     Tls(#[source] rustls::Error),
-    /// No HTTP client can be made.
-    #[error("cannot set up HTTP over TLS")]
+    #[error("cannot create the HTTPS client")]
     Client(#[source] reqwest::Error),
 }
 
-/// Everything that is needed to talk to any registry. Cloning is cheap.
+/// Configuration and HTTP clients for all registries. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Registries {
     pub(super) config: RegistryConfig,
     pub(super) mirrors: BTreeMap<String, Vec<(Url, MirrorBackoff)>>,
-    /// The variable `NO_PROXY`.
+    /// The value of `NO_PROXY`.
     no_proxy: String,
-    /// For answers, each part of which comes soon.
+    /// Clients with a read timeout, for downloads.
     pub(super) receiving: Clients,
-    /// For long bodies, while which nothing comes: whoever sends them sees whether they stand still.
+    /// Clients without a read timeout, for long uploads. The caller detects stalls.
     pub(super) sending: Clients,
 }
 
-/// Whose certificates a client takes.
+/// Which server certificates a client accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Trust {
-    /// Those that an authority vouches for.
+    /// Certificates signed by a trusted CA.
     Authorities,
-    /// Any: of registries that may be spoken to without TLS too.
+    /// Any certificate. Used for insecure registries.
     Anybody,
 }
 
-/// Clients that wait for so long.
+/// A set of clients with the same read timeout.
 #[derive(Debug, Clone)]
 pub(super) struct Clients {
     proxied: reqwest::Client,
-    /// For loopback addresses, which no proxy reaches, and for `NO_PROXY`.
+    /// Bypasses the proxy, for loopback addresses and `NO_PROXY` matches.
     direct: reqwest::Client,
-    /// The same two for insecure registries.
+    /// The proxied and direct clients for insecure registries.
     trusting_proxied: reqwest::Client,
     trusting_direct: reqwest::Client,
 }
@@ -148,16 +135,13 @@ impl Clients {
 }
 
 impl Registries {
-    /// Checks a configuration and reads the files that it names.
-    ///
-    /// # Errors
-    /// When something in it cannot be used.
+    /// Validates a configuration and loads the files it references.
     pub fn new(config: RegistryConfig) -> Result<Self, RegistryConfigError> {
         let mut mirrors = BTreeMap::new();
         for (registry, addresses) in &config.mirrors {
             let mut urls = Vec::new();
             for mirror in addresses {
-                // What stands before an `@` may be a password.
+                // Strip everything before `@`, which may contain a password.
                 let shown = mirror.rsplit_once('@').map_or(mirror.as_str(), |(_, rest)| rest);
                 let bad = || RegistryConfigError::BadMirror { registry: registry.clone(), mirror: shown.to_owned() };
                 let url = Url::parse(mirror).map_err(|_| bad())?;
@@ -184,7 +168,7 @@ impl Registries {
             }
             authorities.extend(found);
         }
-        // Whoever installed a provider before has chosen the same one; the first stays.
+        // An error means that the same provider is already installed.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let tls = tls::client_config(authorities).map_err(RegistryConfigError::Tls)?;
         let receiving = Clients::new(&config, &tls, Some(config.stall_timeout))?;
@@ -209,7 +193,7 @@ fn client(
 ) -> Result<reqwest::Client, RegistryConfigError> {
     let builder = reqwest::Client::builder()
         .user_agent(concat!("stack/", env!("CARGO_PKG_VERSION")))
-        // Redirects are followed here, one by one, so that no authorization goes to another host.
+        // We follow redirects ourselves, so that the Authorization header is never sent to another host.
         .redirect(reqwest::redirect::Policy::none())
         .connect_timeout(config.connect_timeout)
         .pool_idle_timeout(Duration::from_secs(30));

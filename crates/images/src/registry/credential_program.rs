@@ -1,5 +1,5 @@
-//! Credential helpers: programs that get a registry on standard input and print a JSON document, as in Docker. They run for each
-//! login, so expiring credentials stay valid.
+//! Docker-style credential helpers, which read a registry name from stdin and print JSON. They run on every login, so
+//! short-lived credentials stay fresh.
 
 use std::io;
 use std::process::{ExitStatus, Stdio};
@@ -11,32 +11,27 @@ use tokio::process::Command;
 
 use super::session::Credentials;
 
-/// The timeout for an answer.
+/// Timeout for a helper.
 const LONGEST: Duration = Duration::from_secs(60);
 
-/// Why a helper gives no credentials.
 #[derive(Debug, thiserror::Error)]
 pub enum HelperError {
-    /// It cannot be run.
-    #[error("it could not be run")]
+    #[error("could not run it")]
     Run(#[from] io::Error),
-    /// It failed.
-    #[error("it ended with {status}: {message}")]
+    #[error("it exited with {status}: {message}")]
     Failed {
-        /// How it ended.
         status: ExitStatus,
-        /// Its message, cut to a readable length.
+        /// The helper's output, truncated.
         message: String,
     },
-    /// It does not end.
-    #[error("it gave no answer within {} s", LONGEST.as_secs())]
+    #[error("it timed out after {} s", LONGEST.as_secs())]
     Late,
-    /// Its answer is of another form. What it says may be a secret.
-    #[error("its answer is no JSON with `Username` and `Secret`")]
+    /// The output is not included, because it may contain a secret.
+    #[error("its output is not JSON with `Username` and `Secret`")]
     Answer,
 }
 
-/// A program, and the registry that it is asked about.
+/// A credential helper and the registry to query it for.
 pub(super) struct Helper {
     program: String,
     registry: String,
@@ -50,7 +45,7 @@ struct Answer {
 }
 
 impl Helper {
-    /// `helper` is a program's path, or what stands behind `docker-credential-` in its name.
+    /// `helper` is either a path or the suffix after `docker-credential-`.
     pub fn new(helper: &str, registry: &str) -> Self {
         let program = if helper.contains('/') { helper.to_owned() } else { format!("docker-credential-{helper}") };
         Self { program, registry: registry.to_owned() }
@@ -60,7 +55,7 @@ impl Helper {
         self.program.clone()
     }
 
-    /// `None`: it knows none for this registry.
+    /// Returns `None` if the helper has no credentials for this registry.
     pub async fn ask(&self) -> Result<Option<Credentials>, HelperError> {
         tokio::time::timeout(LONGEST, self.answer()).await.unwrap_or(Err(HelperError::Late))
     }
@@ -74,7 +69,7 @@ impl Helper {
             .kill_on_drop(true)
             .spawn()?;
         if let Some(mut input) = child.stdin.take() {
-            // One that needs no registry may not read it.
+            // Ignore write errors, because a helper may not read its stdin.
             let _ = input.write_all(format!("{}\n", self.registry).as_bytes()).await;
         }
         let output = child.wait_with_output().await?;
@@ -82,7 +77,7 @@ impl Helper {
             let answer: Answer = serde_json::from_slice(&output.stdout).map_err(|_| HelperError::Answer)?;
             return Ok(Some(Credentials { username: answer.username, password: answer.secret }));
         }
-        // Helpers write their errors to either.
+        // Helpers write errors to either stdout or stderr.
         let said = [output.stdout, output.stderr].concat();
         let message: String = String::from_utf8_lossy(&said).trim().chars().take(300).collect();
         if message.contains("credentials not found") {

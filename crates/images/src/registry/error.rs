@@ -1,4 +1,4 @@
-//! Errors of registries, for people.
+//! User-facing registry errors.
 
 use std::time::Duration;
 
@@ -11,158 +11,109 @@ use crate::store::GetError;
 use stack_oci::Digest;
 use stack_oci::document::DocumentError;
 
-/// Why an image could not be resolved or pulled.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
-    /// The registry does not have it.
     #[error("{registry} has no {what}")]
     NotFound {
-        /// The registry.
         registry: String,
-        /// The subject, as the message names it.
+        /// Description of the requested object.
         what: String,
     },
-    /// What stands in the place of a registry is no host.
-    #[error("`{registry}` is no registry: expected a host, or a host and a port")]
-    NoRegistry {
-        /// What is there.
-        registry: String,
-    },
-    /// The registry wants to know who asks, or does not accept the answer.
-    #[error("{registry} refuses {what}: {}{}", if *with_credentials { "the name or password is not accepted" } else { "it does not exist, or it wants a name and a password, and none is known" }, said(detail))]
+    #[error("`{registry}` is not a valid registry: expected a host, or a host and a port")]
+    NoRegistry { registry: String },
+    /// The registry requires credentials or rejected the ones given.
+    #[error("{registry} denied access to {what}: {}{}", if *with_credentials { "the username or password is incorrect" } else { "it does not exist, or it requires credentials and none are configured" }, said(detail))]
     Unauthorized {
-        /// The registry.
         registry: String,
-        /// The subject, as the message names it.
+        /// Description of the requested object.
         what: String,
-        /// Whether a name and a password were given.
+        /// Whether credentials were sent.
         with_credentials: bool,
-        /// What it says, cut to a readable length.
+        /// The registry's message, truncated.
         detail: String,
     },
-    /// The registry knows who asks, and this is not for them.
-    #[error("{registry} does not allow {what} to this user{}", said(detail))]
+    /// The user is authenticated but lacks permission.
+    #[error("{registry} denied this user access to {what}{}", said(detail))]
     Denied {
-        /// The registry.
         registry: String,
-        /// The subject, as the message names it.
+        /// Description of the requested object.
         what: String,
-        /// What it says, cut to a readable length.
+        /// The registry's message, truncated.
         detail: String,
     },
-    /// The program that knows the credentials does not tell them.
+    /// The credential helper failed.
     #[error("no credentials for {registry}: {helper} failed")]
-    Helper {
-        /// The registry.
-        registry: String,
-        /// The program.
-        helper: String,
-        /// The cause.
-        source: HelperError,
-    },
-    /// No host of the cluster that is up has it, and no registry does.
-    #[error("no host can send {what}: {reason}")]
-    NoHost {
-        /// The content.
-        what: String,
-        /// The reason, for people.
-        reason: String,
-    },
+    Helper { registry: String, helper: String, source: HelperError },
+    /// Neither a live host in the cluster nor a registry has the content.
+    #[error("no host can provide {what}: {reason}")]
+    NoHost { what: String, reason: String },
     /// Status 429.
-    #[error("{registry} limits the rate of requests (too many requests{}){}", retry_in(*retry_after), said(detail))]
+    #[error("{registry} is rate limiting requests (too many requests{}){}", retry_in(*retry_after), said(detail))]
     RateLimited {
-        /// The registry.
         registry: String,
-        /// Its `Retry-After`; zero without one.
+        /// The `Retry-After` value, or zero if absent.
         retry_after: Duration,
-        /// What it says, cut to a readable length.
+        /// The registry's message, truncated.
         detail: String,
     },
-    /// No connection, or it breaks off again and again.
+    /// The connection failed or was dropped repeatedly.
     #[error("cannot reach {registry}")]
     Unreachable {
-        /// The registry.
         registry: String,
         /// The last failure.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The registry answers in a way that is not understood.
-    #[error("{registry} answers {status} to the request for {what}{}", said(detail))]
+    /// The registry returned an unexpected response.
+    #[error("{registry} responded with {status} to the request for {what}{}", said(detail))]
     Registry {
-        /// The registry.
         registry: String,
-        /// The subject, as the message names it.
+        /// Description of the requested object.
         what: String,
-        /// The HTTP status.
         status: u16,
-        /// What it says, cut to a readable length.
+        /// The registry's message, truncated.
         detail: String,
     },
-    /// The registry sends the request to an address that it may not be sent to.
-    #[error("{registry} redirects to an address that is not allowed: {problem}")]
-    BadRedirect {
-        /// The registry.
-        registry: String,
-        /// The problem, for people.
-        problem: String,
-    },
-    /// What came is not what was promised.
-    #[error("{registry} sent {actual} where {expected} was promised")]
-    DigestMismatch {
-        /// The registry.
-        registry: String,
-        /// What was promised.
-        expected: Digest,
-        /// The real value.
-        actual: Digest,
-    },
-    /// What came is longer or shorter than promised.
-    #[error("{registry} sent {actual} bytes for {digest}, which has {expected}")]
+    /// The registry redirected to a disallowed URL.
+    #[error("{registry} redirected to a URL that is not allowed: {problem}")]
+    BadRedirect { registry: String, problem: String },
+    #[error("{registry} sent content with digest {actual}, expected {expected}")]
+    DigestMismatch { registry: String, expected: Digest, actual: Digest },
+    #[error("{registry} sent {actual} bytes for {digest}, expected {expected}")]
     SizeMismatch {
-        /// The registry.
         registry: String,
-        /// The digest.
         digest: Digest,
-        /// The promised length.
+        /// The expected size.
         expected: u64,
-        /// What came, at least.
+        /// A lower bound on the size received.
         actual: u64,
     },
-    /// A document is larger than it may be.
     #[error("{registry} sent more than {limit} bytes for {what}")]
     TooLarge {
-        /// The registry.
         registry: String,
-        /// The subject, as the message names it.
+        /// Description of the requested object.
         what: String,
-        /// How much it may be.
         limit: u64,
     },
-    /// A manifest, index or configuration cannot be used, or none is for this host.
+    /// A manifest, index or configuration is invalid, or none matches this host's platform.
     #[error(transparent)]
     Document(#[from] DocumentError),
-    /// Indexes refer to indexes without end.
     #[error("the indexes of {what} are nested too deeply")]
     TooNested {
-        /// The subject, as the message names it.
+        /// Description of the requested object.
         what: String,
     },
-    /// A layer cannot be unpacked or stored.
     #[error(transparent)]
     Layer(#[from] LayerError),
-    /// Content cannot be stored.
     #[error(transparent)]
     Content(#[from] ContentError),
-    /// The disk is full.
     #[error("the disk is full")]
     DiskFull,
-    /// The records cannot be read or written.
     #[error(transparent)]
     Records(#[from] RecordError),
-    /// The image is stored and cannot be read back.
+    /// The image was stored but cannot be read back.
     #[error(transparent)]
     Get(#[from] GetError),
-    /// The work was stopped because this program ends.
+    /// The process is shutting down.
     #[error("pulling was interrupted")]
     Interrupted,
 }
@@ -171,13 +122,13 @@ fn retry_in(pause: Duration) -> String {
     if pause.is_zero() { String::new() } else { format!(", retry in {} s", pause.as_secs()) }
 }
 
-/// A registry's own words behind ours.
+/// Formats the registry's message as a suffix for ours.
 fn said(detail: &str) -> String {
     if detail.is_empty() { String::new() } else { format!(": {detail}") }
 }
 
 impl PullError {
-    /// Whether the same request can succeed a while later without anybody changing the request or the image.
+    /// Whether the same request may succeed later without any change to the request or the image.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -189,7 +140,7 @@ impl PullError {
             Self::Registry { status, .. } => matches!(status, 408 | 429 | 500..),
             Self::Content(_) | Self::Records(_) | Self::Get(_) => true,
             Self::Layer(error) => matches!(error, LayerError::Io { .. } | LayerError::Content(_)),
-            // The helper may depend on a service that is unavailable for now.
+            // The helper may depend on a service that is temporarily unavailable.
             Self::Helper { .. } => true,
             Self::NotFound { .. }
             | Self::NoRegistry { .. }
@@ -204,27 +155,29 @@ impl PullError {
         }
     }
 
-    /// Whether it is a rate limit that the retries did not wait for, so that another request costs little time.
+    /// Whether this is a rate limit error that was returned without retrying, so that another request is cheap.
     pub(crate) fn is_prompt_rate_limit(&self) -> bool {
         matches!(self, Self::RateLimited { retry_after, .. } if retry_after.is_zero() || *retry_after > LONGEST_PAUSE)
     }
 
-    /// What to do about it.
+    /// A suggested remedy.
     #[must_use]
     pub fn hint(&self) -> Option<&'static str> {
         match self {
             Self::NotFound { .. } => {
-                Some("check the name and the tag; a private image may be shown as missing without a login")
+                Some("check the name and the tag; a private image may appear to be missing until you log in")
             }
-            Self::Unauthorized { with_credentials: false, .. } => Some("give a name and a password for this registry"),
+            Self::Unauthorized { with_credentials: false, .. } => {
+                Some("provide a username and password for this registry")
+            }
             Self::Unauthorized { .. } | Self::Denied { .. } => {
-                Some("check the name, the password and the rights of the user")
+                Some("check the username, the password and the user's permissions")
             }
             Self::Helper { .. } => Some("run it on that host as `echo REGISTRY | PROGRAM get`"),
-            Self::RateLimited { .. } => Some("wait, or log in: registries allow more to users that they know"),
+            Self::RateLimited { .. } => Some("wait, or log in: registries have higher limits for authenticated users"),
             Self::Unreachable { .. } => Some(
-                "check the address, name resolution and firewall; a registry without TLS must be configured as insecure, one \
-                 with its own certificate authority needs that authority",
+                "check the address, DNS and firewall; a registry without TLS must be configured as insecure, and a \
+                 private certificate authority must be configured as trusted",
             ),
             Self::DiskFull => Some("free some space, for instance by removing unused images"),
             Self::Document(DocumentError::NoPlatform { .. }) => {
@@ -234,7 +187,7 @@ impl PullError {
         }
     }
 
-    /// The same, told as a full disk if that is the cause.
+    /// Converts the error to `DiskFull` if that is the root cause.
     pub(crate) fn told(self) -> Self {
         let is_full = match &self {
             Self::Layer(error) => error.is_disk_full(),

@@ -1,4 +1,4 @@
-//! Files from URLs, for `ADD`.
+//! Downloads files from URLs, for `ADD`.
 
 use std::io::Write;
 
@@ -8,51 +8,47 @@ use reqwest::header::LOCATION;
 use super::config::Trust;
 use crate::store::ImageStore;
 
-/// The most redirects.
+/// Maximum number of redirects to follow.
 const REDIRECTS: usize = 10;
 
-/// Why a file could not be fetched. Passwords in the URL are not shown.
+/// A download error. Messages never include the password from the URL.
 #[derive(Debug, thiserror::Error)]
 pub enum FetchError {
-    /// It is no URL of HTTP.
-    #[error("it is no address of HTTP or HTTPS")]
+    #[error("it is not an HTTP or HTTPS URL")]
     Address,
-    /// The server cannot be reached, or the transfer broke off.
-    #[error("the server does not answer")]
+    /// The server is unreachable or the transfer was interrupted.
+    #[error("the server is not responding")]
     Transfer(#[source] reqwest::Error),
-    /// The server refuses.
-    #[error("the server answers with status {0}")]
+    #[error("the server responded with status {0}")]
     Status(u16),
-    /// It was redirected too often.
-    #[error("there are more than {REDIRECTS} redirects")]
+    #[error("too many redirects (more than {REDIRECTS})")]
     Redirects,
-    /// The file cannot be written.
-    #[error("the file cannot be written")]
+    #[error("cannot write the file")]
     Write(#[from] std::io::Error),
 }
 
-/// What is sent beside the URL.
+/// Request headers and body.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Ask<'a> {
-    /// Names and values.
+    /// Header names and values.
     pub headers: &'a [(&'a str, String)],
     /// With a body, the request is a POST.
     pub body: Option<&'a [u8]>,
 }
 
 impl ImageStore {
-    /// Fetches a file, with the proxies and authorities of registries.
+    /// Downloads a file, using the proxies and CAs configured for registries.
     ///
     /// # Errors
-    /// If the server does not have it, or the file cannot be written.
+    /// Fails if the server does not have the file or it cannot be written.
     pub async fn fetch(&self, url: &str, to: &mut (impl Write + Send)) -> Result<(), FetchError> {
         self.ask(url, Ask::default(), to).await.map(drop)
     }
 
-    /// The same with headers or a body. Answers the URL after all redirects.
+    /// Like `fetch`, with headers or a body. Returns the final URL after redirects.
     ///
     /// # Errors
-    /// If the server refuses, or the answer cannot be written.
+    /// Fails if the server returns an error or the response cannot be written.
     pub async fn ask(&self, url: &str, ask: Ask<'_>, to: &mut (impl Write + Send)) -> Result<String, FetchError> {
         let failed = |error: reqwest::Error| FetchError::Transfer(error.without_url());
         let mut url = Url::parse(url).map_err(|_| FetchError::Address)?;
@@ -66,7 +62,7 @@ impl ImageStore {
                 None => client.get(url.clone()),
                 Some(body) => client.post(url.clone()).body(body.to_vec()),
             };
-            // Another server does not get the credentials of the first.
+            // Do not send credentials to a different origin.
             let is_first = url.origin() == first;
             let headers = ask.headers.iter().filter(|(name, _)| is_first || *name != "authorization");
             let request = headers.fold(request, |request, (name, value)| request.header(*name, value));

@@ -1,4 +1,4 @@
-//! Remembers an unreachable mirror, so that its timeout is paid once and not for each manifest and layer.
+//! Tracks unreachable mirrors, so that a pull waits for the timeout once instead of once per manifest and layer.
 
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -7,7 +7,7 @@ use super::session::lock;
 
 const BACKOFF: Duration = Duration::from_secs(60);
 
-/// Of one mirror, shared by all pulls.
+/// Backoff state of one mirror, shared by all pulls.
 #[derive(Debug, Clone, Default)]
 pub(super) struct MirrorBackoff(Arc<Mutex<Option<Instant>>>);
 

@@ -1,5 +1,5 @@
-//! Registry client for the OCI distribution specification 1.1, with Docker's token authentication: addresses, authorisation,
-//! verified content.
+//! Registry client for the OCI distribution specification 1.1 with Docker's token authentication. Handles endpoints,
+//! authorization and content verification.
 
 mod challenge;
 mod config;

@@ -1,4 +1,5 @@
-//! Pure. The entries of `NO_PROXY` that Docker knows and reqwest does not: `*.domain`, `host:port`, and `*` for IP addresses.
+//! Pure. Matches the `NO_PROXY` entries that Docker supports but reqwest does not: `*.domain`, `host:port`, and `*` for
+//! IP addresses.
 
 use reqwest::Url;
 

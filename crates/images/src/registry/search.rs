@@ -8,24 +8,21 @@ use super::config::Registries;
 use super::error::PullError;
 use super::session::{Credentials, Session};
 
-/// Where Docker Hub is searched.
+/// The search host for Docker Hub.
 const DEFAULT_SEARCH_HOST: &str = "index.docker.io";
-/// The longest answer; a hundred results are a tenth of it.
+/// Maximum response size, about ten times the size of 100 results.
 const RESULTS_LIMIT: u64 = 4 << 20;
 
-/// What a registry has found.
+/// A search result.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
 pub struct FoundImage {
-    /// How many users like it.
     #[serde(default)]
     pub star_count: i64,
-    /// Whether it is one of Docker's own selection.
+    /// Whether this is a Docker Official Image.
     #[serde(default)]
     pub is_official: bool,
-    /// Its name.
     #[serde(default)]
     pub name: String,
-    /// What its owner says of it.
     #[serde(default)]
     pub description: String,
 }
@@ -36,7 +33,7 @@ struct Found {
     results: Option<Vec<FoundImage>>,
 }
 
-/// Which registry a term is for, and what is left of the term: the first part is a registry if it looks like a host.
+/// Splits a search term into registry and query. The first component is the registry if it looks like a host name.
 fn split_term(term: &str) -> (&str, &str) {
     match term.split_once('/') {
         Some((host, rest)) if host.contains(['.', ':']) || host == "localhost" => match host {
@@ -47,7 +44,7 @@ fn split_term(term: &str) -> (&str, &str) {
     }
 }
 
-/// At most `limit` images that a registry finds by a term.
+/// Searches a registry for at most `limit` images.
 pub(crate) async fn search(
     registries: &Registries,
     term: &str,
@@ -55,7 +52,8 @@ pub(crate) async fn search(
     credentials: Option<&Credentials>,
 ) -> Result<Vec<FoundImage>, PullError> {
     let (registry, term) = split_term(term);
-    // A term must not choose another host: what comes before the first slash is all of it, and a name and password are no part.
+    // The part before the first slash must be a bare host without credentials, so that a term cannot redirect the
+    // request to another host.
     let is_host = Url::parse(&format!("https://{registry}")).is_ok_and(|url| {
         url.username().is_empty() && url.password().is_none() && url.path() == "/" && url.query().is_none()
     });
@@ -68,7 +66,7 @@ pub(crate) async fn search(
         registry: format!("the registry {registry}"),
         what: format!("search for {term}"),
         status: 200,
-        detail: format!("the results cannot be understood: {source}"),
+        detail: format!("cannot parse the search results: {source}"),
     })?;
     Ok(found.results.unwrap_or_default())
 }
@@ -78,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_part_of_a_term_is_a_registry_if_it_looks_like_one() {
+    fn first_component_is_the_registry_if_it_looks_like_a_host() {
         for (term, expected) in [
             ("busybox", ("index.docker.io", "busybox")),
             ("library/busybox", ("index.docker.io", "busybox")),

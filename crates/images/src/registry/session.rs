@@ -1,4 +1,5 @@
-//! Requests for one repository, to a registry or its mirrors: addresses, authorisation, redirects, retries, resumed transfers.
+//! Requests to a registry or its mirrors for one repository: endpoints, authorization, redirects, retries and resumed
+//! transfers.
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -22,33 +23,33 @@ use stack_oci::Digest;
 use stack_oci::document::{DOCKER_LIST, DOCKER_MANIFEST, MANIFEST_LIMIT, OCI_INDEX, OCI_MANIFEST};
 use stack_oci::reference::{DEFAULT_REGISTRY, Reference};
 
-/// Where `docker.io` really is.
+/// The actual host for `docker.io`.
 const DEFAULT_REGISTRY_HOST: &str = "registry-1.docker.io";
-/// How many redirects are followed.
+/// Maximum number of redirects to follow.
 const REDIRECT_LIMIT: usize = 6;
-/// The most bytes of a token service's answer, and of an error's.
+/// Maximum size of a token response or an error body.
 const ANSWER_LIMIT: u64 = 1 << 20;
-/// The most pages of a list.
+/// Maximum number of pages in a paginated list.
 const MOST_PAGES: usize = 1000;
-/// The longest pause that a registry can ask for.
+/// Maximum `Retry-After` delay that is honored.
 pub(super) const LONGEST_PAUSE: Duration = Duration::from_secs(30);
-/// How registries name the digest of what they answer.
+/// The response header that carries the content digest.
 const CONTENT_DIGEST: HeaderName = HeaderName::from_static("docker-content-digest");
 
-/// A name and a password, or a token in place of it. Not printed by `Debug`.
+/// A username with a password or token. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Credentials {
-    /// The name.
     pub username: String,
     /// The password or token.
     pub password: String,
 }
 
 impl Credentials {
-    /// In place of a name, where the password is a token that others are had by: the convention of Docker's credential helpers.
+    /// Placeholder username that marks the password as a refresh token, following the convention of Docker's credential
+    /// helpers.
     pub const IDENTITY_TOKEN: &str = "<token>";
 
-    /// In place of a name, where the password is a token that the registry itself takes.
+    /// Placeholder username that marks the password as a bearer token for the registry.
     pub const REGISTRY_TOKEN: &str = "<registry-token>";
 
     fn identity_token(&self) -> Option<&str> {
@@ -62,35 +63,35 @@ impl std::fmt::Debug for Credentials {
     }
 }
 
-/// Makes the body of a request, each time that it is sent.
+/// Creates a fresh request body for each attempt.
 pub(super) type MakeBody<'a> = &'a (dyn Fn() -> reqwest::Body + Send + Sync);
 
-/// Questions about one repository.
+/// A client session for one repository.
 pub(crate) struct Session<'a> {
     pub(super) registries: &'a Registries,
     pub(super) endpoints: Vec<Endpoint>,
     pub(super) repository: String,
 }
 
-/// One place that may have the repository.
+/// A registry or mirror that may have the repository.
 pub(super) struct Endpoint {
-    /// How errors call it.
+    /// Display name for error messages.
     pub(super) shown: String,
-    /// Addresses in the order to try them; after the first answer, only that one.
+    /// Base URLs to try in order. After the first response, only the working one is kept.
     pub(super) bases: Mutex<Vec<Url>>,
     credentials: Option<Credentials>,
-    /// The program that knows credentials of this registry, where none were given.
+    /// The credential helper, used if no credentials were given.
     helper: Option<Helper>,
     authorization: Mutex<Option<HeaderValue>>,
-    /// Only a mirror has one.
+    /// Set only for mirrors.
     backoff: Option<MirrorBackoff>,
 }
 
-/// What stands in the way of an answer.
+/// A failed request attempt.
 pub(super) enum Failure {
-    /// Trying again may help, after at least this long.
+    /// Transient: retry after at least this delay.
     Passing(PullError, Duration),
-    /// Trying again does not help.
+    /// Permanent: do not retry.
     Final(PullError),
 }
 
@@ -109,14 +110,14 @@ impl<'a> Session<'a> {
             .collect();
         let host = if registry == DEFAULT_REGISTRY { DEFAULT_REGISTRY_HOST } else { registry };
         let bases = if is_plain_allowed(registries, registry) { &["https", "http"][..] } else { &["https"] };
-        // A reference's registry is a host and port, so these are always addresses.
+        // A reference's registry is always a host and port, so these URLs always parse.
         let bases = bases.iter().filter_map(|scheme| Url::parse(&format!("{scheme}://{host}")).ok()).collect();
         let own = Endpoint::new(format!("the registry {registry}"), bases, credentials.cloned());
         endpoints.push(own.helped_by(registries.config.credential_helpers.get(registry), registry));
         Self { registries, endpoints, repository: reference.repository().to_owned() }
     }
 
-    /// Questions to a registry about itself.
+    /// A session for requests that are not specific to a repository.
     pub(crate) fn of_registry(registries: &'a Registries, registry: &str, credentials: Option<&Credentials>) -> Self {
         let host = if registry == DEFAULT_REGISTRY { DEFAULT_REGISTRY_HOST } else { registry };
         let bases = if is_plain_allowed(registries, registry) { &["https", "http"][..] } else { &["https"] };
@@ -126,19 +127,20 @@ impl<'a> Session<'a> {
         Self { registries, endpoints: vec![endpoint], repository: String::new() }
     }
 
-    /// Whether the registry answers, and takes the name and password.
+    /// Checks that the registry responds and accepts the credentials.
     pub(crate) async fn check(&self) -> Result<(), PullError> {
         self.first(|endpoint| {
-            async move { self.request(endpoint, Method::GET, "", None, None, "a login").await.map(|_| ()) }.boxed()
+            async move { self.request(endpoint, Method::GET, "", None, None, "the login endpoint").await.map(|_| ()) }
+                .boxed()
         })
         .await
     }
 
-    /// What the registry answers to a search, by the interface from before the distribution specification.
+    /// Sends a search request using the v1 API, which predates the distribution specification.
     pub(super) async fn search(&self, term: &str, limit: u8, longest: u64) -> Result<Vec<u8>, PullError> {
         let what = format!("search for {}", term.chars().take(200).collect::<String>());
         let query = Url::parse_with_params("q:", [("q", term), ("n", &limit.to_string())]);
-        // The address before the query is always one.
+        // The base URL is always valid.
         let query = query.ok().and_then(|url| url.query().map(str::to_owned)).unwrap_or_default();
         let (path, what) = (&format!("/v1/search?{query}"), &what);
         self.first(|endpoint| {
@@ -147,7 +149,7 @@ impl<'a> Session<'a> {
         .await
     }
 
-    /// A conversation with the registry alone, to which content is given.
+    /// A session for pushing, which bypasses mirrors.
     pub(crate) fn to_registry(
         registries: &'a Registries,
         reference: &Reference,
@@ -157,17 +159,17 @@ impl<'a> Session<'a> {
         Self { repository, ..Self::of_registry(registries, reference.registry(), credentials) }
     }
 
-    /// How many places there are to ask.
+    /// Number of endpoints.
     pub(crate) fn endpoints(&self) -> usize {
         self.endpoints.len()
     }
 
-    /// How errors call a place.
+    /// An endpoint's display name for error messages.
     pub(crate) fn shown(&self, endpoint: usize) -> String {
         self.endpoints.get(endpoint).map_or_else(String::new, |endpoint| endpoint.shown.clone())
     }
 
-    /// The digest of what a tag means at present, without its content where the registry can say it alone.
+    /// Resolves a tag to its current digest with a HEAD request, if the registry supports that.
     pub(crate) async fn head_manifest(&self, tag: &str) -> Result<Option<Digest>, PullError> {
         let path = format!("manifests/{tag}");
         let what = format!("image {}:{tag}", self.repository);
@@ -182,7 +184,7 @@ impl<'a> Session<'a> {
         .await
     }
 
-    /// The length of a blob, if the registry states it.
+    /// The size of a blob, if the registry reports it.
     pub(crate) async fn head_blob(&self, digest: &Digest) -> Result<Option<u64>, PullError> {
         let (path, what) = (&format!("blobs/{digest}"), &format!("content {digest} of {}", self.repository));
         self.first(|endpoint| {
@@ -196,7 +198,7 @@ impl<'a> Session<'a> {
         .await
     }
 
-    /// A manifest or index, by tag or digest, verified.
+    /// Fetches and verifies a manifest or index by tag or digest.
     pub(crate) async fn manifest(&self, tag_or_digest: &str) -> Result<(Digest, Vec<u8>), PullError> {
         let path = format!("manifests/{tag_or_digest}");
         let expected: Option<Digest> = tag_or_digest.parse().ok();
@@ -222,7 +224,7 @@ impl<'a> Session<'a> {
         .await
     }
 
-    /// The list of manifests that describe or sign one, as an index.
+    /// Fetches the index of manifests that refer to `digest`, such as signatures.
     pub(crate) async fn referrers(&self, digest: &Digest) -> Result<Vec<u8>, PullError> {
         let (path, what) = (&format!("referrers/{digest}"), &format!("signatures of {}@{digest}", self.repository));
         self.first(|endpoint| {
@@ -252,9 +254,9 @@ impl<'a> Session<'a> {
                         detail: detail.to_owned(),
                     };
                     let content = read_limited(answer, ANSWER_LIMIT).await.ok().flatten();
-                    let content = content.ok_or_else(|| unclear("the answer is too long, or broke off"))?;
+                    let content = content.ok_or_else(|| unclear("the response is too long or was truncated"))?;
                     let page: Answer =
-                        serde_json::from_slice(&content).map_err(|_| unclear("it is no list of tags"))?;
+                        serde_json::from_slice(&content).map_err(|_| unclear("the response is not a tag list"))?;
                     tags.extend(page.tags.unwrap_or_default());
                     match next {
                         Some(query) => path = format!("tags/list?{query}"),
@@ -268,7 +270,7 @@ impl<'a> Session<'a> {
         .await
     }
 
-    /// A blob that is a document, verified.
+    /// Fetches and verifies a small blob.
     pub(crate) async fn blob(&self, digest: &Digest, limit: u64) -> Result<Vec<u8>, PullError> {
         let path = format!("blobs/{digest}");
         let what = format!("content {digest} of {}", self.repository);
@@ -287,8 +289,8 @@ impl<'a> Session<'a> {
         .await
     }
 
-    /// Sends a blob's bytes up to `size`, from the position `done` on, from the first place of `from..` that has it; goes on
-    /// where a connection broke off. The receiver verifies the digest. Answers which place sent the end.
+    /// Streams a blob from offset `done` up to `size`, from the first endpoint in `from..` that has it, resuming after
+    /// dropped connections. The receiver verifies the digest. Returns the endpoint that sent the last part.
     pub(crate) async fn transfer(
         &self,
         digest: &Digest,
@@ -322,19 +324,19 @@ impl<'a> Session<'a> {
         let path = format!("blobs/{digest}");
         let what = format!("layer {digest} of {}", self.repository);
         let mut failures = 0;
-        // A connection may break behind the last byte; there is nothing to ask for then.
+        // The connection may drop after the last byte, in which case there is nothing left to request.
         while *done < size || size == 0 {
             let before = *done;
             let range = (*done > 0).then(|| format!("bytes={done}-"));
             let mut answer = self.request(endpoint, Method::GET, &path, None, range.as_deref(), &what).await?;
-            // A registry that knows no ranges begins again; what is here already is passed over.
+            // A registry without range support restarts from the beginning, so skip the bytes already received.
             let start = starts_at(&answer).unwrap_or(0);
             if start > *done {
                 return Err(PullError::Registry {
                     registry: endpoint.shown.clone(),
                     what,
                     status: answer.status().as_u16(),
-                    detail: "it leaves out a part".to_owned(),
+                    detail: "the response skips part of the requested range".to_owned(),
                 });
             }
             let mut skip = *done - start;
@@ -355,17 +357,17 @@ impl<'a> Session<'a> {
                         }
                         progress(*done);
                         if !writer.send(piece).await {
-                            // The receiver failed and says why itself.
+                            // The receiver failed and reports its own error.
                             return Err(PullError::Interrupted);
                         }
                     }
                     Ok(None) if *done == size => return Ok(()),
-                    Ok(None) => break "the answer ended early".into(),
+                    Ok(None) => break "the response ended early".into(),
                     Err(error) => break Box::<dyn std::error::Error + Send + Sync>::from(error.without_url()),
                 }
             };
             failures = if *done > before { 1 } else { failures + 1 };
-            tracing::debug!(%digest, done = *done, size, failures, error = %source, "a transfer broke off");
+            tracing::debug!(%digest, done = *done, size, failures, error = %source, "a transfer was interrupted");
             if *done < size && failures >= self.registries.config.attempts.max(1) {
                 return Err(PullError::Unreachable { registry: endpoint.shown.clone(), source });
             }
@@ -376,7 +378,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Asks one place after the other; the last one's error is the answer if none has it.
+    /// Tries each endpoint in turn. Returns the last error if all fail.
     async fn first<'call, T>(
         &'call self,
         ask: impl Fn(&'call Endpoint) -> BoxFuture<'call, Result<T, PullError>>,
@@ -386,7 +388,7 @@ impl<'a> Session<'a> {
             match ask(endpoint).await {
                 Ok(answer) => return Ok(answer),
                 Err(error) => {
-                    tracing::debug!(error = &error as &dyn std::error::Error, endpoint = endpoint.shown, "no answer");
+                    tracing::debug!(error = &error as &dyn std::error::Error, endpoint = endpoint.shown, "no response");
                     last = error;
                 }
             }
@@ -423,7 +425,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// One question, with authorization, redirects and retries. The answer is a success.
+    /// Sends a request with authorization, redirects and retries. Returns only a successful response.
     async fn request(
         &self,
         endpoint: &Endpoint,
@@ -442,7 +444,7 @@ impl<'a> Session<'a> {
         if endpoint.backoff.as_ref().is_some_and(MirrorBackoff::is_active) {
             return Err(PullError::Unreachable {
                 registry: endpoint.shown.clone(),
-                source: "it failed a moment ago".into(),
+                source: "it failed recently".into(),
             });
         }
         let (config, started, mut failures) = (&self.registries.config, Instant::now(), 0);
@@ -453,20 +455,20 @@ impl<'a> Session<'a> {
                 Err(Failure::Passing(error, pause)) => (error, pause),
             };
             failures += 1;
-            // After a mirror comes another endpoint, so it is worth one timeout and no more.
+            // A mirror has a fallback, so spend at most one timeout on it.
             let is_slow_mirror = endpoint.backoff.is_some() && started.elapsed() + pause >= config.connect_timeout;
             if failures >= config.attempts.max(1) || is_slow_mirror {
                 break error;
             }
-            tracing::debug!(error = &error as &dyn std::error::Error, failures, "a request will be repeated");
+            tracing::debug!(error = &error as &dyn std::error::Error, failures, "retrying a request");
             tokio::time::sleep(self.pause(failures).max(pause)).await;
         };
         match (&endpoint.backoff, &error) {
             (Some(backoff), PullError::Unreachable { .. }) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "pulls skip this mirror for a while");
+                tracing::warn!(error = &error as &dyn std::error::Error, "pulls will skip this mirror temporarily");
                 backoff.start();
             }
-            // The mirrors may be the only way, as on a host without internet access.
+            // The mirrors may be the only source, for example on a host without internet access.
             (None, error) if error.is_retryable() => {
                 self.endpoints.iter().filter_map(|mirror| mirror.backoff.as_ref()).for_each(MirrorBackoff::reset);
             }
@@ -477,7 +479,7 @@ impl<'a> Session<'a> {
 
     pub(super) fn pause(&self, failures: u32) -> Duration {
         let pause = self.registries.config.first_pause.saturating_mul(1 << (failures - 1).min(10)).min(LONGEST_PAUSE);
-        // Many hosts that lost the same registry must not all come back at the same moment.
+        // Add jitter so that hosts do not all retry at the same time.
         pause.mul_f64(rand::random_range(0.75..1.25))
     }
 
@@ -495,12 +497,12 @@ impl<'a> Session<'a> {
         for base in &bases {
             let about = if self.repository.is_empty() { String::new() } else { format!("{}/", self.repository) };
             let (path, query) = path.split_once('?').map_or((path, None), |(path, query)| (path, Some(query)));
-            // A path from the root is not of the distribution specification.
+            // An absolute path is outside the distribution API.
             let path = path.strip_prefix('/').map_or_else(|| format!("v2/{about}{path}"), str::to_owned);
             let mut url = address(base, &path);
             url.set_query(query);
             match self.ask_authorized(endpoint, method, url, headers, body, what).await {
-                // No connection under this scheme; the next may be spoken.
+                // The connection failed with this scheme, so try the next one.
                 Err(Failure::Passing(error @ PullError::Unreachable { .. }, pause)) => {
                     last = Some(Failure::Passing(error, pause));
                 }
@@ -527,7 +529,7 @@ impl<'a> Session<'a> {
             let authorization = lock(&endpoint.authorization).clone();
             let answer = self.follow(endpoint, method, url.clone(), headers, body, authorization).await?;
             if answer.status() == StatusCode::UNAUTHORIZED && !authorized {
-                // Nothing was given yet, or a token ran out.
+                // No credentials were sent yet, or the token expired.
                 let demands = answer.headers().get_all(WWW_AUTHENTICATE);
                 let challenge = challenge::parse(demands.iter().filter_map(|value| value.to_str().ok()));
                 if let Some(challenge) = challenge
@@ -549,7 +551,7 @@ impl<'a> Session<'a> {
             return Ok(answer);
         }
         let pause = retry_after(answer.headers()).unwrap_or_default();
-        // A retry before that time would fail again.
+        // Give up if the requested delay is too long, because an earlier retry would fail again.
         let passing =
             |error| if pause > LONGEST_PAUSE { Failure::Final(error) } else { Failure::Passing(error, pause) };
         let detail = async || readable(&read_limited(answer, ANSWER_LIMIT).await.ok().flatten().unwrap_or_default());
@@ -570,7 +572,7 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Sends a request and follows redirects. Authorization goes to the first host only.
+    /// Sends a request and follows redirects. The Authorization header is sent only to the original host.
     pub(super) async fn follow(
         &self,
         endpoint: &Endpoint,
@@ -585,7 +587,7 @@ impl<'a> Session<'a> {
         for _ in 0..REDIRECT_LIMIT {
             let body = body.map(|body| body());
             let is_long = body.as_ref().is_some_and(|body| body.as_bytes().is_none());
-            // The form of a token service holds a refresh token.
+            // A form posted to a token service contains a refresh token.
             let is_form = *method == Method::POST
                 && body.as_ref().and_then(reqwest::Body::as_bytes).is_some_and(|bytes| !bytes.is_empty());
             let clients = if is_long { &self.registries.sending } else { &self.registries.receiving };
@@ -603,7 +605,7 @@ impl<'a> Session<'a> {
             if let Some(body) = body {
                 request = request.body(body);
             }
-            // Addresses may carry signatures, so errors do not show them.
+            // Strip the URL from errors, because it may contain a signature.
             let answer = request.send().await.map_err(|error| {
                 let source = error.without_url().into();
                 Failure::Passing(PullError::Unreachable { registry: endpoint.shown.clone(), source }, Duration::ZERO)
@@ -612,27 +614,28 @@ impl<'a> Session<'a> {
                 return Ok(answer);
             }
             let target = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok());
-            let target =
-                target.and_then(|target| url.join(target).ok()).ok_or_else(|| bad("it is no address".into()))?;
+            let target = target
+                .and_then(|target| url.join(target).ok())
+                .ok_or_else(|| bad("the location is not a valid URL".into()))?;
             let is_plain = target.scheme() == "http";
             if !matches!(target.scheme(), "http" | "https") {
-                return Err(bad(format!("the scheme is `{}`", target.scheme())));
+                return Err(bad(format!("unsupported scheme `{}`", target.scheme())));
             }
             if is_plain && url.scheme() == "https" && !is_plain_allowed(self.registries, &host_and_port(&target)) {
-                return Err(bad(format!("{} would be spoken to without TLS", host_and_port(&target))));
+                return Err(bad(format!("{} would be accessed without TLS", host_and_port(&target))));
             }
             if target.origin() != url.origin() {
                 if is_form {
-                    return Err(bad("a refresh token is not sent to another host".into()));
+                    return Err(bad("a refresh token cannot be sent to another host".into()));
                 }
                 authorization = None;
             }
             url = target;
         }
-        Err(bad(format!("there are more than {REDIRECT_LIMIT} in a row")))
+        Err(bad(format!("more than {REDIRECT_LIMIT} consecutive redirects")))
     }
 
-    /// What to send to satisfy a challenge; nothing where nothing can.
+    /// Returns the Authorization header for a challenge, or `None` if it cannot be satisfied.
     async fn authorize(
         &self,
         endpoint: &Endpoint,
@@ -656,24 +659,24 @@ impl<'a> Session<'a> {
         if let Some(known) = credentials.as_ref().filter(|known| known.username == Credentials::REGISTRY_TOKEN) {
             return Ok(secret(&format!("Bearer {}", known.password)));
         }
-        let mut url = Url::parse(realm).map_err(|_| bad("its token service is no address".into()))?;
+        let mut url = Url::parse(realm).map_err(|_| bad("its token service URL is invalid".into()))?;
         if url.scheme() != "https"
             && !(url.scheme() == "http" && is_plain_allowed(self.registries, &host_and_port(&url)))
         {
-            return Err(bad(format!("its token service {} would be spoken to without TLS", host_and_port(&url))));
+            return Err(bad(format!("its token service {} would be accessed without TLS", host_and_port(&url))));
         }
         let usual = (!self.repository.is_empty()).then(|| format!("repository:{}:pull", self.repository));
         let scope = scope.clone().or(usual).unwrap_or_default();
         let answer = match identity {
             None => {
-                // Each scope is a parameter of its own, though the challenge has them in one text.
+                // The challenge lists all scopes in one string, but each is sent as a separate parameter.
                 let scopes = scope.split_whitespace().map(|scope| ("scope", scope));
                 let service = service.iter().map(|service| ("service", service.as_str()));
                 url.query_pairs_mut().extend_pairs(service.chain(scopes));
                 self.follow(endpoint, &Method::GET, url, &HeaderMap::new(), None, basic.flatten()).await?
             }
             Some(token) => {
-                // As OAuth 2 has it (RFC 6749 section 6).
+                // OAuth 2 refresh token grant (RFC 6749 section 6).
                 let service = service.as_deref().unwrap_or_default();
                 let pairs = [
                     ("grant_type", "refresh_token"),
@@ -682,7 +685,7 @@ impl<'a> Session<'a> {
                     ("service", service),
                     ("scope", &scope),
                 ];
-                // A form is written as the query of an address is.
+                // A form body uses the same encoding as a URL query.
                 let form = Url::parse_with_params("form:", pairs).ok();
                 let form = form.and_then(|form| form.query().map(str::to_owned)).unwrap_or_default();
                 let headers = HeaderMap::from_iter([(
@@ -711,7 +714,7 @@ impl<'a> Session<'a> {
                 registry: endpoint.shown.clone(),
                 what: what.to_owned(),
                 status: 200,
-                detail: "its token service gives no token".to_owned(),
+                detail: "its token service returned no token".to_owned(),
             })
         })
     }
@@ -733,14 +736,14 @@ impl Endpoint {
         Self { helper: program.map(|program| Helper::new(program, registry)), ..self }
     }
 
-    /// Whether the registry was told who asks.
+    /// Whether credentials are available for this registry.
     fn has_credentials(&self) -> bool {
         self.credentials.is_some() || self.helper.is_some()
     }
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    // Only whole values are put in.
+    // Ignore poisoning: values are only ever replaced whole.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -755,7 +758,7 @@ fn next_page(headers: &HeaderMap) -> Option<String> {
     rest.contains("next").then(|| address.split_once('?').map(|(_, query)| query.to_owned())).flatten()
 }
 
-/// Seconds, or a date (RFC 9110 section 10.2.3).
+/// Parses `Retry-After`, which is either seconds or a date (RFC 9110 section 10.2.3).
 fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     let text = headers.get(RETRY_AFTER)?.to_str().ok()?;
     let date =
@@ -763,7 +766,7 @@ fn retry_after(headers: &HeaderMap) -> Option<Duration> {
     text.parse().ok().map(Duration::from_secs).or_else(date)
 }
 
-/// A header that is never logged.
+/// A header value marked as sensitive, so that it is never logged.
 fn secret(text: &str) -> Option<HeaderValue> {
     let mut value = HeaderValue::from_str(text).ok()?;
     value.set_sensitive(true);
@@ -793,7 +796,7 @@ pub(super) fn is_loopback_host(host: &str) -> bool {
         || host.parse::<Ipv6Addr>().is_ok_and(|address| address.is_loopback())
 }
 
-/// Whether a registry, as `host` or `host:port`, may be spoken to without TLS.
+/// Whether a registry, given as `host` or `host:port`, may be accessed without TLS.
 pub(super) fn is_plain_allowed(registries: &Registries, registry: &str) -> bool {
     let host = match registry.rsplit_once(':') {
         Some((host, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => host,
@@ -802,7 +805,7 @@ pub(super) fn is_plain_allowed(registries: &Registries, registry: &str) -> bool 
     is_loopback_host(host) || registries.config.insecure.contains(registry) || registries.config.insecure.contains(host)
 }
 
-/// Where a partial answer begins.
+/// The start offset of a partial response.
 fn starts_at(answer: &Response) -> Option<u64> {
     if answer.status() != StatusCode::PARTIAL_CONTENT {
         return None;
@@ -811,7 +814,7 @@ fn starts_at(answer: &Response) -> Option<u64> {
     range.strip_prefix("bytes ")?.split('-').next()?.parse().ok()
 }
 
-/// The whole answer, or nothing where it is longer than allowed.
+/// Reads the whole body, or returns `None` if it exceeds the limit.
 async fn read_limited(mut answer: Response, limit: u64) -> Result<Option<Vec<u8>>, reqwest::Error> {
     let mut content = Vec::new();
     while let Some(piece) = answer.chunk().await? {
@@ -823,7 +826,7 @@ async fn read_limited(mut answer: Response, limit: u64) -> Result<Option<Vec<u8>
     Ok(Some(content))
 }
 
-/// The first message of a registry's error document, or nothing.
+/// Extracts the first message from a registry's error body, or returns an empty string.
 fn readable(text: &[u8]) -> String {
     let document: serde_json::Value = serde_json::from_slice(text).unwrap_or_default();
     let message = document["errors"][0]["message"].as_str().unwrap_or("");

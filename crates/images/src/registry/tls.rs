@@ -1,5 +1,5 @@
-//! Verification of registries' TLS certificates. Beyond the rules of the public web it takes what private registries have and Docker
-//! accepts: a self-signed CA certificate on the server itself, and P-521 keys.
+//! TLS certificate verification for registries. In addition to the Web PKI rules, it accepts two things that private
+//! registries use and Docker allows: a self-signed CA certificate as the server certificate, and P-521 keys.
 
 use std::sync::{Arc, LazyLock};
 
@@ -15,11 +15,11 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, ClientConfig, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 use stack_oci::Digest;
 
-/// Trusts the CAs of the system and these.
+/// Trusts the system CAs and the configured ones.
 pub(super) fn client_config(configured: Vec<CertificateDer<'static>>) -> Result<ClientConfig, Error> {
     let system = rustls_native_certs::load_native_certs();
     if system.certs.is_empty() {
-        tracing::warn!(errors = ?system.errors, "the system's certificate authorities cannot be used; install the package ca-certificates");
+        tracing::warn!(errors = ?system.errors, "cannot use the system CA certificates; install the ca-certificates package");
     }
     let verifier = Verifier::new(system.certs, configured)?;
     let mut config = ClientConfig::builder_with_provider(Arc::new(default_provider()))
@@ -34,7 +34,7 @@ pub(super) fn client_config(configured: Vec<CertificateDer<'static>>) -> Result<
 #[derive(Debug)]
 struct Verifier {
     roots: RootCertStore,
-    /// Of the certificates in `roots`.
+    /// Fingerprints of the certificates in `roots`.
     fingerprints: Vec<Digest>,
 }
 
@@ -59,7 +59,8 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let parsed = ParsedCertificate::try_from(leaf)?;
         if self.fingerprints.contains(&Digest::of(leaf)) {
-            // It needs no chain. `openssl req -x509` marks it as a CA, which a chain may not end with.
+            // A directly trusted certificate needs no chain. `openssl req -x509` marks it as a CA, which chain
+            // validation rejects for a leaf.
             check_validity(leaf, now)?;
         } else {
             verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, ALGORITHMS.all)?;
@@ -100,7 +101,7 @@ fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateEr
     }
 }
 
-/// Those of ring, and P-521.
+/// The algorithms of ring, plus P-521.
 static ALGORITHMS: LazyLock<WebPkiSupportedAlgorithms> = LazyLock::new(|| {
     static WITH_P521: [&dyn SignatureVerificationAlgorithm; 3] = [
         &P521(&ring::digest::SHA512, alg_id::ECDSA_SHA512),
@@ -122,7 +123,8 @@ impl SignatureVerificationAlgorithm for P521 {
     fn verify_signature(&self, key: &[u8], message: &[u8], signature: &[u8]) -> Result<(), InvalidSignature> {
         let key = p521::ecdsa::VerifyingKey::from_sec1_bytes(key).map_err(|_| InvalidSignature)?;
         let signature = p521::ecdsa::Signature::from_der(signature).map_err(|_| InvalidSignature)?;
-        // OpenSSL signs with SHA-256 by default, which is too short for the library. Leading zeros keep the number.
+        // OpenSSL signs with SHA-256 by default, which is too short for the library. Padding with leading zeros
+        // preserves the value.
         let mut hash = vec![0; ring::digest::SHA512_OUTPUT_LEN - self.0.output_len()];
         hash.extend(ring::digest::digest(self.0, message).as_ref());
         key.verify_prehash(&hash, &signature).map_err(|_| InvalidSignature)
@@ -146,7 +148,7 @@ mod tests {
 
     use super::*;
 
-    /// For `registry.test`, valid for two days. rcgen has no P-521 with ring.
+    /// A certificate for `registry.test`, valid for two days. rcgen does not support P-521 with ring.
     fn certificate(directory: &Path, name: &str, curve: &str, more: &str) -> CertificateDer<'static> {
         let line = format!(
             "req -x509 -nodes -days 2 -newkey ec -pkeyopt ec_paramgen_curve:{curve} -subj /CN={name} \
@@ -170,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn a_trusted_self_signed_certificate_counts_for_its_name_and_time() {
+    fn trusted_self_signed_certificate_is_checked_for_name_and_validity() {
         let directory = tempfile::tempdir().unwrap();
         let [own, other] = [(); 2].map(|()| certificate(directory.path(), "own", "P-256", ""));
         assert!(accepts(&own, &own, "registry.test", 0));

@@ -1,5 +1,5 @@
-//! Uploads to a registry. Existing content is skipped, content of another repository is mounted, the rest is sent in one request
-//! each (OCI distribution specification 1.1, "Push").
+//! Uploads to a registry. Existing blobs are skipped, blobs in another repository are mounted, and the rest are sent in
+//! one request each (OCI distribution specification 1.1, "Push").
 
 use std::path::Path;
 
@@ -12,23 +12,20 @@ use super::error::PullError;
 use super::session::{Endpoint, Failure, LONGEST_PAUSE, MakeBody, Session, host_and_port, is_plain_allowed, lock};
 use stack_oci::Digest;
 
-/// How much of a file is read at once, in bytes.
+/// Read chunk size in bytes.
 const PIECE: usize = 128 << 10;
 
-/// How many times as long as a transfer may stand still a registry may take to store what it has got.
+/// Time allowed for the registry to store an uploaded blob, as a multiple of the stall timeout.
 const STORING: u32 = 20;
 
-/// How a blob came to be in the registry.
+/// How a blob got into the repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Placed {
-    /// It was there.
+    /// It already existed.
     Present,
-    /// It was in another repository of the registry.
-    Mounted {
-        /// The source.
-        from: String,
-    },
-    /// It was sent.
+    /// It was mounted from another repository.
+    Mounted { from: String },
+    /// It was uploaded.
     Sent,
 }
 
@@ -37,7 +34,7 @@ impl Session<'_> {
         self.endpoints.first().ok_or(PullError::Interrupted)
     }
 
-    /// Puts a blob, out of a file, into the repository. `others` are repositories of the registry that may have it.
+    /// Pushes a blob from a file to the repository. `others` lists repositories that it may be mounted from.
     pub(crate) async fn put_blob(
         &self,
         digest: &Digest,
@@ -48,7 +45,7 @@ impl Session<'_> {
         let what = format!("layer {digest} of {}", self.repository);
         match self.send(&Method::HEAD, &format!("blobs/{digest}"), None, &HeaderMap::new(), &what).await {
             Ok(_) => return Ok(Placed::Present),
-            // Who may not read may still be allowed to write; the next answer says so.
+            // A user without read access may still have write access. The next request will show.
             Err(PullError::NotFound { .. } | PullError::Denied { .. }) => {}
             Err(error) => return Err(error),
         }
@@ -62,7 +59,7 @@ impl Session<'_> {
             if failures >= self.registries.config.attempts.max(1) || !error.is_retryable() {
                 return Err(error);
             }
-            tracing::debug!(%digest, failures, error = &error as &dyn std::error::Error, "a blob will be sent again");
+            tracing::debug!(%digest, failures, error = &error as &dyn std::error::Error, "retrying a blob upload");
             tokio::time::sleep(self.pause(failures)).await;
         }
     }
@@ -83,12 +80,12 @@ impl Session<'_> {
                 Ok(answer) if answer.status() == StatusCode::CREATED => {
                     return Ok(Placed::Mounted { from: other.clone() });
                 }
-                // It does not have it there, and takes it instead.
+                // The mount failed and the registry started a regular upload instead.
                 Ok(answer) => {
                     started = Some(answer);
                     break;
                 }
-                // Who may not read the other one sends the content.
+                // Without read access to the other repository, fall back to uploading.
                 Err(PullError::Unauthorized { .. } | PullError::Denied { .. } | PullError::NotFound { .. }) => {}
                 Err(error) => return Err(error),
             }
@@ -100,7 +97,7 @@ impl Session<'_> {
         let mut url = self.location(&answer, what)?;
         url.query_pairs_mut().append_pair("digest", digest.as_str());
         let (told, mut heard) = tokio::sync::watch::channel(0);
-        // Made anew for each try, from the file's beginning.
+        // Each attempt creates a new body from the start of the file.
         let body = || {
             let (told, mut sent) = (told.clone(), 0);
             let opened = futures::stream::once(tokio::fs::File::open(file.to_owned()));
@@ -118,7 +115,7 @@ impl Session<'_> {
         let stall = self.registries.config.stall_timeout;
         let mut sent = 0;
         loop {
-            // What was sent has still to be checked and stored, and large layers are stored slowly.
+            // After the upload the registry still has to verify and store the blob, which is slow for large layers.
             let patience = if sent < size { stall } else { stall * STORING };
             tokio::select! {
                 answer = &mut sending => {
@@ -132,7 +129,7 @@ impl Session<'_> {
                     progress(sent);
                 }
                 () = tokio::time::sleep(patience) => {
-                    let problem = format!("the registry took nothing for {} s", patience.as_secs());
+                    let problem = format!("the upload to the registry stalled for {} s", patience.as_secs());
                     let source = std::io::Error::new(std::io::ErrorKind::TimedOut, problem).into();
                     return Err(PullError::Unreachable { registry: self.registry()?.shown.clone(), source });
                 }
@@ -140,7 +137,7 @@ impl Session<'_> {
         }
     }
 
-    /// Puts a manifest under a tag or its digest.
+    /// Pushes a manifest under a tag or its digest.
     pub(crate) async fn put_manifest(
         &self,
         tag_or_digest: &str,
@@ -157,7 +154,7 @@ impl Session<'_> {
         self.send(&Method::PUT, &path, Some(&body), &headers, &what).await.map(drop)
     }
 
-    /// Where the registry wants a blob.
+    /// The upload URL from the Location header.
     fn location(&self, answer: &Response, what: &str) -> Result<Url, PullError> {
         let registry = self.registry()?.shown.clone();
         let location = answer.headers().get(LOCATION).and_then(|value| value.to_str().ok());
@@ -165,11 +162,11 @@ impl Session<'_> {
             registry,
             what: what.to_owned(),
             status: answer.status().as_u16(),
-            detail: "it does not say where to".to_owned(),
+            detail: "the response has no valid Location header".to_owned(),
         })
     }
 
-    /// One request, repeated where that may help.
+    /// Sends a request, retrying transient failures.
     async fn send(
         &self,
         method: &Method,
@@ -193,7 +190,7 @@ impl Session<'_> {
         }
     }
 
-    /// One request to where the registry said. The name and password go to the registry alone.
+    /// Sends one request to a URL provided by the registry. Credentials are sent only to the registry itself.
     async fn once(
         &self,
         method: &Method,
@@ -212,8 +209,8 @@ impl Session<'_> {
         match url.scheme() {
             "https" => {}
             "http" if is_plain_allowed(self.registries, &host_and_port(url)) => {}
-            "http" => return Err(bad(format!("{} would be spoken to without TLS", host_and_port(url)))),
-            other => return Err(bad(format!("the scheme is `{other}`"))),
+            "http" => return Err(bad(format!("{} would be accessed without TLS", host_and_port(url)))),
+            other => return Err(bad(format!("unsupported scheme `{other}`"))),
         }
         let answer = self.follow(endpoint, method, url.clone(), headers, body, None).await?;
         self.judge(endpoint, answer, what).await

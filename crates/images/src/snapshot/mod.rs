@@ -1,5 +1,5 @@
-//! Writable directories of containers: an upper directory of overlayfs over the layers of an image. The shim mounts them in the
-//! namespace of the container.
+//! Writable container directories: an overlayfs upper directory on top of an image's layers. The shim mounts them in
+//! the container's mount namespace.
 
 pub mod removal;
 mod size_limit;

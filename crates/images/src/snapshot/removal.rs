@@ -1,4 +1,4 @@
-//! Removes trees of any depth. Branches that are deeper than the limit of open directories are first moved to the top.
+//! Removes directory trees of any depth. Subtrees deeper than the limit on open directories are first moved to the top.
 
 use std::ffi::OsStr;
 use std::io;
@@ -12,13 +12,10 @@ use nix::fcntl::{OFlag, openat, renameat};
 use nix::sys::stat::Mode;
 use nix::unistd::{UnlinkatFlags, unlinkat};
 
-/// How many levels are removed before a branch is moved up.
+/// Maximum recursion depth before a subtree is moved to the top.
 const LEVELS: usize = 48;
 
-/// Removes `path` and everything under it, never following a symbolic link. What is not there is no error.
-///
-/// # Errors
-/// When the file system refuses.
+/// Removes `path` recursively without following symlinks. A missing path is not an error.
 pub fn remove_tree(path: &Path) -> io::Result<()> {
     let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let top = match nix::fcntl::open(path, flags, Mode::empty()) {
@@ -28,12 +25,12 @@ pub fn remove_tree(path: &Path) -> io::Result<()> {
         Err(errno) => return Err(errno.into()),
     };
     let mut moved = 0;
-    // Each pass removes all but the branches that it moved to the top.
+    // Each pass removes everything except the subtrees it moved to the top.
     while !empty(&top, &top, 0, &mut moved)? {}
     std::fs::remove_dir(path)
 }
 
-/// Empties a directory; says whether nothing was moved to the top meanwhile.
+/// Empties a directory. Returns true if no subtree had to be moved to the top.
 fn empty(directory: &OwnedFd, top: &OwnedFd, level: usize, moved: &mut u64) -> io::Result<bool> {
     let mut complete = true;
     for name in names(directory)? {
@@ -47,7 +44,7 @@ fn empty(directory: &OwnedFd, top: &OwnedFd, level: usize, moved: &mut u64) -> i
             loop {
                 *moved += 1;
                 match renameat(directory, name, top, format!("deep-{moved}").as_str()) {
-                    // That name is the tree's own.
+                    // The name is already taken, so try the next one.
                     Err(Errno::EEXIST | Errno::ENOTEMPTY | Errno::ENOTDIR) => {}
                     answer => break answer?,
                 }
@@ -86,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_tree_deeper_than_any_path_is_removed() {
+    fn removes_a_tree_deeper_than_path_max() {
         let root = tempfile::tempdir().unwrap();
         let top = root.path().join("tree");
         std::fs::create_dir(&top).unwrap();
@@ -110,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_to_a_tree_is_removed_and_not_the_tree() {
+    fn removes_a_symlink_but_not_its_target() {
         let root = tempfile::tempdir().unwrap();
         std::fs::create_dir(root.path().join("tree")).unwrap();
         std::os::unix::fs::symlink(root.path().join("tree"), root.path().join("link")).unwrap();

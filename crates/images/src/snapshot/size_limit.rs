@@ -1,7 +1,7 @@
-//! Size limits of containers: a project quota on the directories of the overlay.
+//! Container size limits, implemented as a project quota on the overlay's directories.
 //!
-//! Nothing else is recorded. A directory has its own project if its project id differs from that of its parent, so a new store
-//! finds the ids again.
+//! No other state is stored. A directory has its own project if its project id differs from its parent's, so the ids
+//! can be recovered on startup.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -11,53 +11,50 @@ use std::os::fd::AsRawFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The first number that is given: below are those that people choose, and other container engines.
+/// The first project id to allocate. Lower ids are left to administrators and other container engines.
 const FIRST: u32 = 1_000_000;
-/// Where people say which numbers are theirs (projid(5), projects(5)): in the second field of the one, the first of the other.
+/// Files in which administrators reserve project ids (projid(5), projects(5)), each with the index of the id field.
 const DECLARED: [(&str, usize); 2] = [("/etc/projid", 1), ("/etc/projects", 0)];
-/// New files below a directory belong to its project (`FS_XFLAG_PROJINHERIT`, ioctl_xfs_fsgetxattr(2)).
+/// New files in a directory inherit its project (`FS_XFLAG_PROJINHERIT`, ioctl_xfs_fsgetxattr(2)).
 const INHERITED: u32 = 0x200;
-/// Of the answer to `Q_XGETQSTAT`: projects are counted, and their limits are in force.
+/// `Q_XGETQSTAT` flags: project quota accounting and enforcement are enabled.
 const IN_FORCE: u16 = 0x30;
-/// `Q_XGETQSTAT` of <linux/dqblk_xfs.h>, which ext4 answers too.
+/// `Q_XGETQSTAT` from <linux/dqblk_xfs.h>, which ext4 also supports.
 const STATE: libc::c_int = 0x5805;
 /// `PRJQUOTA` of quotactl(2).
 const PROJECTS: libc::c_int = 2;
-/// What limits of space are counted in.
+/// The unit of quota block limits, in bytes.
 const BLOCK: u64 = 1024;
 
-/// Why a container cannot have a limit.
 #[derive(Debug, thiserror::Error)]
 pub enum SizeLimitError {
-    /// The file system has no project quotas, or they are not switched on.
+    /// The file system does not support project quotas, or they are disabled.
     #[error(
-        "--storage-opt is supported only for overlay over xfs with 'pquota' mount option, or over ext4 with the feature 'project' and the mount option 'prjquota': {path} is on {kind} without them. Mount it so (ext4 after `tune2fs -O project,quota DEVICE`), or leave the size out"
+        "--storage-opt is supported only for overlay over xfs with 'pquota' mount option, or over ext4 with the \
+         feature 'project' and the mount option 'prjquota': {path} is on {kind} without them. Remount it with that \
+         option (for ext4, after `tune2fs -O project,quota DEVICE`), or omit the size"
     )]
     NotSupported {
-        /// Where containers write.
+        /// The directory that holds the containers' writable layers.
         path: PathBuf,
-        /// Its file system.
+        /// The file system type.
         kind: String,
     },
-    /// The kernel refused.
     #[error("cannot {action} {path}")]
     Kernel {
-        /// What was attempted, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// Of which path.
         path: PathBuf,
-        /// The answer.
         source: io::Error,
     },
-    /// Every number is taken.
-    #[error("no number of a project is free on the file system of {path}")]
+    #[error("no free project id on the file system of {path}")]
     NoNumber {
-        /// Where containers write.
+        /// The directory that holds the containers' writable layers.
         path: PathBuf,
     },
 }
 
-/// What the file system keeps of a file beside its mode (`struct fsxattr` of <linux/fs.h>).
+/// `struct fsxattr` from <linux/fs.h>.
 #[repr(C)]
 #[derive(Debug, Clone, Copy)]
 struct Attributes {
@@ -78,24 +75,24 @@ mod calls {
 
 fn attributes(directory: &File) -> io::Result<Attributes> {
     let mut found = MaybeUninit::<Attributes>::zeroed();
-    // SAFETY: the kernel writes at most the structure, of which all zeros is a value too.
+    // SAFETY: the kernel writes no more than the struct, and all zeros is a valid value for it.
     unsafe {
         calls::get_attributes(directory.as_raw_fd(), found.as_mut_ptr())?;
         Ok(found.assume_init())
     }
 }
 
-/// quotactl_fd(2) about projects. `data` must be what the command reads or writes.
+/// Calls quotactl_fd(2) for project quotas. `data` must be the struct that the command reads or writes.
 fn quotactl<T>(directory: &File, command: libc::c_int, project: u32, data: &mut T) -> io::Result<()> {
     let command = (command << 8) | PROJECTS;
-    // SAFETY: each caller's command reads or writes a structure that `data` is at least as large as.
+    // SAFETY: every caller passes `data` that is at least as large as the struct its command accesses.
     let answer = unsafe {
         libc::syscall(libc::SYS_quotactl_fd, directory.as_raw_fd(), command, project, std::ptr::from_mut(data))
     };
     if answer < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// The project quotas of the file system that containers write to. Clones are the same.
+/// Project quotas on the file system that containers write to. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(super) struct ProjectQuotas {
     inner: Arc<Inner>,
@@ -105,11 +102,11 @@ pub(super) struct ProjectQuotas {
 struct Inner {
     path: PathBuf,
     directory: File,
-    /// Numbers that snapshots have, or are about to have.
+    /// Project ids in use by, or reserved for, snapshots.
     taken: Mutex<BTreeSet<u32>>,
 }
 
-/// A project that a snapshot is about to have: it is given up again unless it is kept.
+/// A project id reserved for a new snapshot. It is released on drop unless `keep` is called.
 pub(super) struct NewProject {
     quotas: ProjectQuotas,
     number: u32,
@@ -117,7 +114,7 @@ pub(super) struct NewProject {
 }
 
 impl NewProject {
-    /// The snapshot is there.
+    /// Keeps the project once the snapshot has been created.
     pub fn keep(mut self) {
         self.is_kept = true;
     }
@@ -128,20 +125,20 @@ impl Drop for NewProject {
         if !self.is_kept
             && let Err(error) = self.quotas.release(self.number)
         {
-            tracing::warn!(project = self.number, %error, "a limit of the file system stays behind");
+            tracing::warn!(project = self.number, %error, "could not release a project quota");
         }
     }
 }
 
 impl ProjectQuotas {
-    /// Those of the file system that `path` is on.
+    /// Opens the quotas of the file system that contains `path`.
     pub fn open(path: &Path) -> io::Result<Self> {
         let inner = Inner { path: path.to_owned(), directory: File::open(path)?, taken: Mutex::default() };
         Ok(Self { inner: Arc::new(inner) })
     }
 
     fn taken(&self) -> MutexGuard<'_, BTreeSet<u32>> {
-        // A panic while a number is put in or out cannot leave the set half changed.
+        // Ignore poisoning: a panic cannot leave the set inconsistent.
         self.inner.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -150,9 +147,9 @@ impl ProjectQuotas {
         move |source| SizeLimitError::Kernel { action, path, source }
     }
 
-    /// Whether limits would be in force.
+    /// Checks that quotas are enforced.
     pub fn check(&self) -> Result<(), SizeLimitError> {
-        // More than `struct fs_quota_stat` has; its second field is the flags.
+        // Larger than `struct fs_quota_stat`, whose second field holds the flags.
         let mut state = [0_u16; 128];
         match quotactl(&self.inner.directory, STATE, 0, &mut state) {
             Ok(()) if state[1] & IN_FORCE == IN_FORCE => Ok(()),
@@ -163,21 +160,21 @@ impl ProjectQuotas {
         }
     }
 
-    /// Gives directories that are empty a project of their own, which may have so many bytes.
+    /// Assigns a new project with a limit of `bytes` to empty directories.
     pub fn limit(&self, directories: &[&Path], bytes: u64) -> Result<NewProject, SizeLimitError> {
         self.check()?;
         let project = self.allocate()?;
-        self.set(project.number, bytes).map_err(self.failed("limit the size of a project below"))?;
+        self.set(project.number, bytes).map_err(self.failed("set a project quota under"))?;
         for directory in directories {
             let given = File::open(directory).and_then(|directory| {
                 let mut wanted = attributes(&directory)?;
                 (wanted.project, wanted.flags) = (project.number, wanted.flags | INHERITED);
-                // SAFETY: the structure outlives the call, which reads it.
+                // SAFETY: the struct outlives the call, which only reads it.
                 unsafe { calls::set_attributes(directory.as_raw_fd(), &raw const wanted) }?;
                 Ok(())
             });
             given.map_err(|source| SizeLimitError::Kernel {
-                action: "give a project to",
+                action: "assign a project id to",
                 path: directory.to_path_buf(),
                 source,
             })?;
@@ -185,7 +182,7 @@ impl ProjectQuotas {
         Ok(project)
     }
 
-    /// A number that nobody has: neither a snapshot nor anything else of the file system.
+    /// Allocates a project id that neither a snapshot nor anything else on the file system uses.
     fn allocate(&self) -> Result<NewProject, SizeLimitError> {
         let declared: BTreeSet<u32> = DECLARED
             .iter()
@@ -195,7 +192,7 @@ impl ProjectQuotas {
         for number in FIRST..u32::MAX {
             if !taken.contains(&number)
                 && !declared.contains(&number)
-                && self.is_unused(number).map_err(self.failed("look for a free project on"))?
+                && self.is_unused(number).map_err(self.failed("find a free project id on"))?
             {
                 taken.insert(number);
                 return Ok(NewProject { quotas: self.clone(), number, is_kept: false });
@@ -211,23 +208,23 @@ impl ProjectQuotas {
                 let limits = [quota.dqb_bhardlimit, quota.dqb_bsoftlimit, quota.dqb_ihardlimit, quota.dqb_isoftlimit];
                 Ok(quota.dqb_curspace == 0 && quota.dqb_curinodes == 0 && limits.iter().all(|limit| *limit == 0))
             }
-            // XFS knows nothing of one that was never used.
+            // XFS returns ENOENT for an id that was never used.
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => Ok(true),
             Err(error) => Err(error),
         }
     }
 
-    /// Zero is no limit.
+    /// Zero means no limit.
     fn set(&self, project: u32, bytes: u64) -> io::Result<()> {
         let mut quota = libc::dqblk { dqb_bhardlimit: bytes.div_ceil(BLOCK), ..no_limit() };
         quotactl(&self.inner.directory, libc::Q_SETQUOTA, project, &mut quota)
     }
 
-    /// The project of a snapshot, if it has one of its own.
+    /// The snapshot's project id, if it has its own.
     pub fn of_snapshot(&self, home: &Path) -> io::Result<Option<u32>> {
         let project = |path: &Path| match File::open(path).and_then(|directory| attributes(&directory)) {
             Ok(found) => Ok(Some(found.project)),
-            // Not every file system has such numbers, and what is half made may have no directories yet.
+            // Not every file system has project ids, and a partially created snapshot may lack its directories.
             Err(error)
                 if error.kind() == io::ErrorKind::NotFound
                     || matches!(error.raw_os_error(), Some(libc::ENOTTY | libc::EOPNOTSUPP | libc::ENOSYS)) =>
@@ -240,14 +237,14 @@ impl ProjectQuotas {
         Ok(own.filter(|own| outer.is_some_and(|outer| outer != *own)))
     }
 
-    /// A snapshot that is there has this number.
+    /// Marks a project id as used by an existing snapshot.
     pub fn note(&self, project: u32) {
         self.taken().insert(project);
     }
 
-    /// Takes the limit away. Others may have the number as soon as its last file is gone.
+    /// Removes the limit. The id can be reused once the project's last file is deleted.
     pub fn release(&self, project: u32) -> io::Result<()> {
-        // Where quotas are off, nothing is in force and nothing can be set.
+        // If quotas are disabled, there is no limit to remove.
         if self.check().is_ok() {
             self.set(project, 0)?;
         }
@@ -256,7 +253,7 @@ impl ProjectQuotas {
     }
 }
 
-/// Sets limits of space alone.
+/// An empty quota that sets only the block limits.
 fn no_limit() -> libc::dqblk {
     libc::dqblk {
         dqb_bhardlimit: 0,
@@ -271,13 +268,13 @@ fn no_limit() -> libc::dqblk {
     }
 }
 
-/// The numbers in a file of lines with fields between colons.
+/// Parses the ids in one field of a colon-separated file.
 fn declared(text: &str, field: usize) -> Vec<u32> {
     let lines = text.lines().map(str::trim).filter(|line| !line.starts_with('#'));
     lines.filter_map(|line| line.split(':').nth(field)?.trim().parse().ok()).collect()
 }
 
-/// What a file system is called, for messages.
+/// The file system's name, for messages.
 fn kind_of(directory: &File) -> String {
     use nix::sys::statfs::{BTRFS_SUPER_MAGIC, EXT4_SUPER_MAGIC, OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, XFS_SUPER_MAGIC};
     let Ok(found) = nix::sys::statfs::fstatfs(directory) else { return "a file system".to_owned() };
@@ -292,7 +289,7 @@ fn kind_of(directory: &File) -> String {
     known
         .iter()
         .find(|(magic, _)| *magic == kind)
-        .map_or_else(|| format!("a file system of the type {:#x}", kind.0), |(_, name)| (*name).to_owned())
+        .map_or_else(|| format!("a file system of type {:#x}", kind.0), |(_, name)| (*name).to_owned())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use nix::sched::{CloneFlags, unshare};
 use super::*;
 
 #[test]
-fn numbers_that_people_have_declared_are_read() {
+fn reserved_project_ids_are_parsed() {
     let names = "# the projects\nweb:1000001\nbroken\n web2 : 1000002 \n:x\n";
     assert_eq!(declared(names, 1), [1_000_001, 1_000_002]);
     let paths = "1000003:/srv/web\n#1000004:/srv\n1000005 : /data\n";
@@ -16,7 +16,7 @@ fn numbers_that_people_have_declared_are_read() {
 }
 
 #[test]
-fn a_file_system_without_project_quotas_says_what_to_do() {
+fn missing_project_quota_support_suggests_a_remedy() {
     let place = tempfile::tempdir().unwrap();
     let quotas = ProjectQuotas::open(place.path()).unwrap();
     let Err(error) = quotas.limit(&[place.path()], 1 << 20) else {
@@ -28,12 +28,12 @@ fn a_file_system_without_project_quotas_says_what_to_do() {
         "{text}"
     );
     assert!(text.contains("prjquota") && text.contains("tune2fs"), "{text}");
-    // What was never limited is released, and is no project of its own.
+    // A snapshot without a limit has no project of its own and can be released.
     assert_eq!(quotas.of_snapshot(place.path()).unwrap(), None);
     quotas.release(FIRST).unwrap();
 }
 
-/// A new ext4 in a file, mounted in the namespace of this thread alone; `None` where the kernel cannot count projects.
+/// Creates an ext4 image and mounts it in this thread's mount namespace. `None` if the kernel lacks project quotas.
 fn mounted(place: &Path) -> Option<PathBuf> {
     let (image, root) = (place.join("image"), place.join("root"));
     File::create(&image).unwrap().set_len(64 << 20).unwrap();
@@ -42,13 +42,13 @@ fn mounted(place: &Path) -> Option<PathBuf> {
     assert!(made.unwrap().success());
     unshare(CloneFlags::CLONE_FS | CloneFlags::CLONE_NEWNS).unwrap();
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_PRIVATE, None::<&str>).unwrap();
-    // The device goes with the mount, and that with the thread.
+    // The loop device is released with the mount, which ends with the thread.
     let done = Command::new("mount").args(["-o", "loop,prjquota"]).args([&image, &root]).output().unwrap();
     done.status.success().then_some(root)
 }
 
-/// Whether somebody whom limits hold for can write so many KiB. They hold for nobody with CAP_SYS_RESOURCE, which overlayfs
-/// never uses for who writes to it.
+/// Whether a process subject to quotas can write this many KiB. CAP_SYS_RESOURCE bypasses quotas, but overlayfs never
+/// uses it for writes.
 fn write(path: &Path, kibibytes: u32) -> bool {
     let (to, count) = (format!("of={}", path.display()), format!("count={kibibytes}"));
     let done = Command::new("dd").args(["if=/dev/zero", "bs=1k", &to, &count]).uid(65534).gid(65534).output().unwrap();
@@ -58,7 +58,7 @@ fn write(path: &Path, kibibytes: u32) -> bool {
 }
 
 #[test]
-fn a_limit_is_in_force_is_found_again_and_goes() {
+fn a_limit_is_enforced_recovered_and_released() {
     let place = tempfile::tempdir().unwrap();
     fs::set_permissions(place.path(), fs::Permissions::from_mode(0o755)).unwrap();
     std::thread::scope(|scope| {
@@ -86,13 +86,13 @@ fn a_limit_is_in_force_is_found_again_and_goes() {
             limit(&two).keep();
             let number = |home: &Path| quotas.of_snapshot(home).unwrap();
             assert_eq!((number(&one), number(&two)), (Some(FIRST), Some(FIRST + 1)));
-            // Both directories of a snapshot count together, and not those of others.
+            // A snapshot's two directories share one quota, separate from other snapshots.
             assert!(write(&one.join("work/half"), 512));
             assert!(!write(&one.join("upper/large"), 600));
             assert!(write(&two.join("upper/large"), 600));
             fs::rename(one.join("work/half"), one.join("upper/half")).unwrap();
 
-            // Somebody else who opens it finds what is there; what is given up is free.
+            // A new instance finds the existing projects, and released ids are free.
             let again = ProjectQuotas::open(&root).unwrap();
             assert_eq!(again.of_snapshot(&one).unwrap(), Some(FIRST));
             drop(again.limit(&[], 1 << 20).unwrap());

@@ -1,4 +1,4 @@
-//! The directories of snapshots: `containers/<id>/{upper,work,mount.json}` under the store's root.
+//! Snapshot directories: `containers/<id>/{upper,work,mount.json}` under the store root.
 
 use std::fs;
 use std::io;
@@ -12,43 +12,29 @@ use super::size_limit::{ProjectQuotas, SizeLimitError};
 use crate::Image;
 use stack_faults::crash_point;
 
-/// The longest name of a snapshot.
+/// Maximum length of a snapshot name.
 const ID_LIMIT: usize = 128;
 
-/// Why a snapshot could not be made, found or removed.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
-    /// The name could lead elsewhere.
+    /// The name is invalid and could escape the store directory.
     #[error(
-        "`{id}` is no name for a snapshot: use letters, digits, `_`, `.` and `-`, at most 128, beginning with a letter or digit"
+        "`{id}` is not a valid snapshot name: use at most 128 letters, digits, `_`, `.` and `-`, starting with a \
+         letter or digit"
     )]
-    BadName {
-        /// Its id.
-        id: String,
-    },
-    /// There is one already.
-    #[error("there is already a snapshot `{id}`")]
-    Exists {
-        /// Its name.
-        id: String,
-    },
-    /// There is none.
+    BadName { id: String },
+    #[error("snapshot `{id}` already exists")]
+    Exists { id: String },
     #[error("there is no snapshot `{id}`")]
-    Missing {
-        /// Its id.
-        id: String,
-    },
-    /// It cannot have the size that was asked for.
+    Missing { id: String },
+    /// The requested size limit cannot be applied.
     #[error(transparent)]
     SizeLimit(#[from] SizeLimitError),
-    /// The file system refused.
     #[error("cannot {action} {path}")]
     Io {
-        /// What was attempted, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// On which path.
         path: PathBuf,
-        /// The answer.
         source: io::Error,
     },
 }
@@ -60,19 +46,19 @@ impl SnapshotError {
     }
 }
 
-/// What to mount as a container's root: an overlayfs of these directories.
+/// The overlayfs directories to mount as a container's root.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct OverlayMount {
     /// The image's layers, top first. Never empty.
     pub lower: Vec<PathBuf>,
-    /// Where changes go.
+    /// The writable directory.
     pub upper: PathBuf,
-    /// overlayfs' own scratch directory, in the same file system as `upper`.
+    /// The overlayfs work directory, on the same file system as `upper`.
     pub work: PathBuf,
 }
 
-/// The snapshots of one host. Only one process may have them open; cloning is cheap.
+/// A host's snapshots. Only one process may have them open. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Snapshots {
     containers: PathBuf,
@@ -83,12 +69,9 @@ pub struct Snapshots {
 }
 
 impl Snapshots {
-    /// Opens the store under `root`, makes its directories, and removes what dead processes left half done.
-    ///
-    /// # Errors
-    /// When a directory cannot be made or cleared.
+    /// Opens the store under `root`, creates its directories, and removes partial snapshots left by a crash.
     pub fn open(root: &Path) -> Result<Self, SnapshotError> {
-        fs::create_dir_all(root).map_err(SnapshotError::io("make the directory", root))?;
+        fs::create_dir_all(root).map_err(SnapshotError::io("create the directory", root))?;
         let quotas = ProjectQuotas::open(root).map_err(SnapshotError::io("open", root))?;
         let snapshots = Self {
             quotas,
@@ -102,19 +85,19 @@ impl Snapshots {
             remove_tree(directory).map_err(SnapshotError::io("clear", directory))?;
         }
         for directory in [&snapshots.containers, &snapshots.preparing, &snapshots.trash, &snapshots.empty] {
-            fs::create_dir_all(directory).map_err(SnapshotError::io("make the directory", directory))?;
+            fs::create_dir_all(directory).map_err(SnapshotError::io("create the directory", directory))?;
         }
         snapshots.each_project(&snapshots.containers, |project| {
             snapshots.quotas.note(project);
             Ok(())
         })?;
-        // Containers leave programs that run as root for whoever starts them: nobody else may look inside.
+        // Containers may leave setuid root binaries here, so deny access to other users.
         fs::set_permissions(root, fs::Permissions::from_mode(0o700))
             .map_err(SnapshotError::io("set the mode of", root))?;
         Ok(snapshots)
     }
 
-    /// Does something about each project that a snapshot in `directory` has.
+    /// Calls `act` for the project id of each snapshot in `directory`.
     fn each_project(&self, directory: &Path, act: impl Fn(u32) -> io::Result<()>) -> Result<(), SnapshotError> {
         let entries = match fs::read_dir(directory) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -130,18 +113,16 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Whether the file system can limit the size of a snapshot.
-    ///
-    /// # Errors
-    /// When it cannot, with what to do about it.
+    /// Checks that the file system supports size limits. The error includes a remedy.
     pub fn check_size_limit(&self) -> Result<(), SizeLimitError> {
         self.quotas.check()
     }
 
-    /// Makes the directories of a new snapshot of an image, in which so many bytes may be written. Nothing is mounted.
+    /// Creates the directories for a new snapshot of an image, with an optional size limit in bytes. Does not mount
+    /// anything.
     ///
     /// # Errors
-    /// When there is one of this name, the name is not acceptable, or the file system refuses.
+    /// Fails if the name is taken or invalid, or on an I/O error.
     pub fn prepare(&self, id: &str, image: &Image, size: Option<u64>) -> Result<OverlayMount, SnapshotError> {
         check(id)?;
         let home = self.containers.join(id);
@@ -152,12 +133,13 @@ impl Snapshots {
         remove_tree(&new).map_err(SnapshotError::io("clear", &new))?;
         let (upper, work) = (new.join("upper"), new.join("work"));
         for directory in [&new, &upper, &work] {
-            fs::create_dir(directory).map_err(SnapshotError::io("make the directory", directory))?;
+            fs::create_dir(directory).map_err(SnapshotError::io("create the directory", directory))?;
         }
         let project = size.map(|bytes| self.quotas.limit(&[&upper, &work], bytes)).transpose()?;
         crash_point!("snapshot.directories");
-        // The merged root has the upper directory's owner and mode. The owner is the image's. The mode is always
-        // 0755, as with Docker: archives are often made of directories with mode 0700, which other users could not enter.
+        // The merged root takes its owner and mode from the upper directory. Use the image's owner, but always mode
+        // 0755, as Docker does: archives are often created from directories with mode 0700, which would lock out other
+        // users.
         let (user, group) = match &image.root_template {
             Some(template) => {
                 let found = fs::metadata(template).map_err(SnapshotError::io("examine", template))?;
@@ -198,22 +180,21 @@ impl Snapshots {
         Ok(mount)
     }
 
-    /// The directories that an image is made of by itself, the topmost first: an overlay of them cannot be written to. One
-    /// alone is the whole image.
+    /// The lower directories for a read-only overlay of an image, top first. A single directory is the whole image.
     #[must_use]
     pub fn read_only(&self, image: &Image) -> Vec<PathBuf> {
         let mut lower = image.lower_directories();
         if lower.len() < 2 {
-            // What says that something of a lower layer is not there means something in an overlay alone.
+            // Whiteouts only take effect in an overlay, so add an empty layer to force one.
             lower.push(self.empty.clone());
         }
         lower
     }
 
-    /// What to mount for a snapshot that was prepared earlier.
+    /// Returns the mount of a previously prepared snapshot.
     ///
     /// # Errors
-    /// When there is none of this name or its note cannot be read.
+    /// Fails if the snapshot does not exist or its metadata cannot be read.
     pub fn get(&self, id: &str) -> Result<OverlayMount, SnapshotError> {
         check(id)?;
         let note = self.containers.join(id).join("mount.json");
@@ -226,16 +207,15 @@ impl Snapshots {
         serde_json::from_slice(&text).map_err(|error| SnapshotError::io("understand", &note)(error.into()))
     }
 
-    /// Removes a snapshot and everything that was written to it. It must not be mounted any more. One that is not there
-    /// is no error.
+    /// Removes a snapshot and all its data. It must be unmounted. A missing snapshot is not an error.
     ///
     /// # Errors
-    /// When the file system refuses; what remains is removed when the store is opened again.
+    /// Fails on an I/O error. Leftovers are removed when the store is reopened.
     pub fn remove(&self, id: &str) -> Result<(), SnapshotError> {
         check(id)?;
         let home = self.containers.join(id);
         let trash = tempfile::TempDir::with_prefix_in("snapshot-", &self.trash)
-            .map_err(SnapshotError::io("make a temporary directory in", &self.trash))?;
+            .map_err(SnapshotError::io("create a temporary directory in", &self.trash))?;
         match fs::rename(&home, trash.path()) {
             Ok(()) => {}
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
@@ -250,10 +230,7 @@ impl Snapshots {
         remove_tree(&trash).map_err(SnapshotError::io("remove", trash))
     }
 
-    /// The names of all snapshots, in order.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
+    /// Lists all snapshot names, sorted.
     pub fn list(&self) -> Result<Vec<String>, SnapshotError> {
         let mut ids = Vec::new();
         for entry in fs::read_dir(&self.containers).map_err(SnapshotError::io("list", &self.containers))? {

@@ -22,7 +22,7 @@ async fn load(store: &ImageStore, archive: Vec<u8>) -> Result<Vec<stack_images::
     store.load(Cursor::new(archive)).await
 }
 
-/// Runs `work` with the overlay mounted at a path that only its thread sees; the mount ends with the thread.
+/// Runs `work` with the overlay mounted in a thread-private mount namespace, which ends with the thread.
 fn with_mounted<T: Send>(mount: &OverlayMount, work: impl FnOnce(&Path) -> T + Send) -> T {
     let target = tempfile::tempdir().unwrap();
     std::thread::scope(|scope| {
@@ -48,7 +48,7 @@ fn mount_overlay(mount: &OverlayMount, target: &Path) {
     let answer = |answer: i64| c_int::try_from(nix::errno::Errno::result(answer).unwrap()).unwrap();
     let none = std::ptr::null::<c_char>();
     let text = |path: &Path| CString::new(path.as_os_str().as_bytes()).unwrap();
-    // SAFETY: every text ends with a zero byte and outlives its call; unused pointers are null as the calls want.
+    // SAFETY: every string is NUL-terminated and outlives its call, and unused pointers are null as required.
     unsafe {
         let context = answer(libc::syscall(libc::SYS_fsopen, c"overlay".as_ptr(), 0));
         let set = |key: &std::ffi::CStr, path: &Path| {
@@ -144,7 +144,7 @@ async fn a_saved_image_is_loaded_and_its_snapshot_shows_the_merged_layers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_root_directory_has_the_images_owner_and_lets_everybody_in() {
+async fn root_directory_has_the_image_owner_and_is_world_accessible() {
     let root = tempfile::tempdir().unwrap();
     let store = store(&root.path().join("images"));
     let mut builder = tar::Builder::new(Vec::new());
@@ -169,7 +169,7 @@ async fn the_root_directory_has_the_images_owner_and_lets_everybody_in() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_image_without_layers_and_one_of_very_many_can_be_mounted() {
+async fn images_with_zero_or_many_layers_can_be_mounted() {
     let root = tempfile::tempdir().unwrap();
     let store = store(&root.path().join("images"));
     let snapshots = Snapshots::open(&root.path().join("snapshots")).unwrap();
@@ -189,11 +189,11 @@ async fn an_image_without_layers_and_one_of_very_many_can_be_mounted() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn links_in_archives_lead_to_layers_and_indexes_to_images() {
+async fn archive_links_and_nested_indexes_are_resolved() {
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
     assert_eq!(root.path().metadata().unwrap().mode() & 0o7777, 0o700);
-    // As `docker save` wrote a layer that occurs twice.
+    // This is how `docker save` used to write a duplicate layer.
     let plain = archive(&[("file", b"x")]);
     let twice = image("twice", &[(plain.clone(), &plain), (plain.clone(), &plain)]);
     let listing = br#"[{"Config":"c.json","RepoTags":["twice:1"],"Layers":["a/layer.tar","b/layer.tar"]}]"#;
@@ -211,7 +211,7 @@ async fn links_in_archives_lead_to_layers_and_indexes_to_images() {
     assert_eq!(loaded[0].references, ["docker.io/library/twice:1"]);
     assert_eq!(loaded[0].layers[0], loaded[0].layers[1]);
 
-    // An archive of more files than a process may usually have open.
+    // An archive with more files than the usual open file limit.
     let names: Vec<_> = (0..1500).map(|number| format!("junk/{number}")).collect();
     let mut files: Vec<(&str, &[u8])> = names.iter().map(|name| (name.as_str(), &b"x"[..])).collect();
     let config_name = "config.json";
@@ -222,7 +222,7 @@ async fn links_in_archives_lead_to_layers_and_indexes_to_images() {
     nix::sys::resource::setrlimit(nix::sys::resource::Resource::RLIMIT_NOFILE, soft.min(1024), hard).unwrap();
     load(&store, archive(&files)).await.unwrap();
 
-    // As buildx exports: an index in the index, with an attestation beside the image.
+    // The layout that buildx exports: a nested index with an attestation next to the image.
     let (mine, other) = (small_image("mine"), small_image("other"));
     let mut entry = descriptor(OCI_MANIFEST, &mine.manifest);
     entry["platform"] = serde_json::json!({ "architecture": architecture(), "os": "linux" });
@@ -250,7 +250,7 @@ async fn links_in_archives_lead_to_layers_and_indexes_to_images() {
     assert_eq!(store.get(Digest::of(&inner).as_str()).unwrap().digest, loaded[0].digest);
 }
 
-/// A small file system of its own, unmounted when dropped.
+/// A small dedicated file system, unmounted on drop.
 struct SmallDisk(tempfile::TempDir);
 
 impl SmallDisk {
@@ -269,7 +269,7 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_is_told_and_heals() {
+async fn full_disk_is_reported_and_recoverable() {
     let disk = SmallDisk::new("size=16m");
     let store = store(&disk.0.path().join("images"));
     let (small, huge) = (small_image("small"), archive(&[("noise", &noise(9, 20 << 20))]));
@@ -278,7 +278,7 @@ async fn a_full_disk_is_told_and_heals() {
     assert!(matches!(error, LoadError::DiskFull), "{error:?}");
     let error = store.import(Cursor::new(huge.layers[0].clone()), None, ImportChanges::default()).await.unwrap_err();
     assert!(matches!(error, LoadError::DiskFull), "{error:?}");
-    // Compressed it fits, unpacked it does not.
+    // The layer fits when compressed, but not when unpacked.
     let zeros = archive(&[("zeros", &vec![0; 20 << 20])]);
     let zeros = image("zeros", &[(gzip(&zeros), &zeros)]);
     let error = load(&store, oci_layout(&[(&zeros, Some("zeros:1"))])).await.unwrap_err();
@@ -288,7 +288,7 @@ async fn a_full_disk_is_told_and_heals() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn images_are_named_loaded_and_removed_again_after_their_records_could_not_be_written() {
+async fn store_recovers_after_a_failed_record_write() {
     let disk = SmallDisk::new("size=16m");
     let place = disk.0.path().join("images");
     let store = store(&place);
@@ -307,7 +307,7 @@ async fn images_are_named_loaded_and_removed_again_after_their_records_could_not
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn images_are_removed_at_the_same_time_and_a_name_waits_for_none_of_them() {
+async fn removals_run_concurrently_and_do_not_block_untagging() {
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
     let images: Vec<_> = (0..12)
@@ -320,7 +320,7 @@ async fn images_are_removed_at_the_same_time_and_a_name_waits_for_none_of_them()
     let names: Vec<String> = (0..images.len()).map(|number| format!("many:{number}")).collect();
     let all: Vec<_> = images.iter().zip(&names).map(|(image, name)| (image, Some(name.as_str()))).collect();
     load(&store, oci_layout(&all)).await.unwrap();
-    // Of two tags that go at once the one that is last takes the image.
+    // When two tags are removed concurrently, the last removal deletes the image.
     store.tag("many:0", &"twice:1".parse().unwrap()).unwrap();
     store.tag("many:0", &"twice:2".parse().unwrap()).unwrap();
     store.remove("many:0", &nobody).await.unwrap();
@@ -338,7 +338,7 @@ async fn images_are_removed_at_the_same_time_and_a_name_waits_for_none_of_them()
     for directory in ["blobs", "layers", "trash"] {
         assert_eq!(files_below(&root.path().join(directory)), 0, "{directory}");
     }
-    // A name takes no space: removing one frees nothing.
+    // Untagging frees no space.
     load(&store, oci_layout(&[(&images[0], Some("left:1"))])).await.unwrap();
     store.tag("left:1", &"left:2".parse().unwrap()).unwrap();
     let removed = store.remove("left:1", &nobody).await.unwrap();
@@ -346,7 +346,7 @@ async fn images_are_removed_at_the_same_time_and_a_name_waits_for_none_of_them()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_is_repaired_by_fetching_again() {
+async fn corruption_is_repaired_by_fetching_again() {
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
     let image = small_image("damaged");
@@ -379,7 +379,7 @@ async fn erofs_layers_stay_usable_in_a_store_of_directories() {
 }
 
 #[test]
-fn a_snapshots_name_leads_nowhere_else() {
+fn snapshot_name_cannot_escape_the_store() {
     let root = tempfile::tempdir().unwrap();
     let snapshots = Snapshots::open(root.path()).unwrap();
     for id in ["", "..", ".hidden", "a/b", "/etc", "a\0b", &"x".repeat(200)] {
@@ -423,7 +423,7 @@ async fn the_same_content_has_the_same_digest_on_every_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_come_and_go_and_the_last_takes_the_image() {
+async fn removing_the_last_tag_deletes_the_image() {
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
     let (one, two) = (small_image("one"), small_image("two"));
@@ -451,7 +451,7 @@ async fn names_come_and_go_and_the_last_takes_the_image() {
     assert_eq!(files_below(&root.path().join("blobs")), blobs_before - 3);
     assert_eq!(store.get("two:1").unwrap().layers.len(), 1);
 
-    // A name that moves leaves its image without one; that is what a prune takes.
+    // Moving a tag leaves the old image unnamed, so prune removes it.
     let newer = small_image("newer");
     load(&store, oci_layout(&[(&newer, Some("two:1"))])).await.unwrap();
     assert_eq!(store.get("two:1").unwrap().digest, Digest::of(&newer.manifest));
@@ -465,7 +465,7 @@ async fn names_come_and_go_and_the_last_takes_the_image() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn archives_that_are_no_images_are_refused_and_leave_nothing() {
+async fn invalid_archives_are_rejected_and_leave_nothing() {
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
     let good = small_image("good");
@@ -486,12 +486,12 @@ async fn archives_that_are_no_images_are_refused_and_leave_nothing() {
     let missing = archive(&[("manifest.json", br#"[{"Config":"x.json","RepoTags":null,"Layers":[]}]"#)]);
     for (archive, told) in [
         (b"not an archive at all, whatever one may think of it".to_vec(), "cannot read the archive"),
-        (archive(&[("etc/passwd", b"root")]), "is imported, not loaded"),
-        (missing, "lacks `x.json`"),
-        (archive(&[("manifest.json", b"{")]), "`manifest.json` of the archive is not valid"),
+        (archive(&[("etc/passwd", b"root")]), "use import instead of load"),
+        (missing, "is missing `x.json`"),
+        (archive(&[("manifest.json", b"{")]), "`manifest.json` in the archive is invalid"),
         (cut, "cannot read the archive"),
-        (docker_archive(&lying, &["a"]), "the image's configuration names"),
-        (docker_archive(&good, &["Not A Name"]), "a name that is none"),
+        (docker_archive(&lying, &["a"]), "the image configuration expects"),
+        (docker_archive(&good, &["Not A Name"]), "an invalid image name"),
         (docker_archive(&hostile, &["a"]), "cannot unpack layer"),
     ] {
         let error = load(&store, archive).await.unwrap_err().to_string();
@@ -505,7 +505,7 @@ async fn archives_that_are_no_images_are_refused_and_leave_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_survives_being_opened_again_and_belongs_to_one_process() {
+async fn store_can_be_reopened_and_is_exclusive_to_one_process() {
     let root = tempfile::tempdir().unwrap();
     let image = small_image("kept");
     let opened = store(root.path());
@@ -521,7 +521,7 @@ async fn a_store_survives_being_opened_again_and_belongs_to_one_process() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn archives_and_layers_come_in_every_form() {
+async fn archives_and_layers_support_every_compression() {
     let root = tempfile::tempdir().unwrap();
     let mut imported = Vec::new();
     for (form, compress) in FORMS {
@@ -538,12 +538,12 @@ async fn archives_and_layers_come_in_every_form() {
         let (suffix, stored) = match form {
             "gzip" => ("tar+gzip", gzip(&lower)),
             "Zstandard" => ("tar+zstd", zstandard(&lower)),
-            // No registry knows layers of the other forms, so these are stored as they are without them.
+            // Registries do not support the other formats, so those layers are stored uncompressed.
             _ => ("tar", lower.clone()),
         };
         assert_eq!(manifest["layers"][0]["mediaType"], format!("application/vnd.oci.image.layer.v1.{suffix}"));
         assert_eq!(manifest["layers"][0]["digest"], serde_json::json!(Digest::of(&stored)));
-        // A layout's own manifest stays as it is.
+        // An OCI layout's manifest is kept unchanged.
         let loaded = load(&store, compress(&oci_layout(&[(&made, Some("layout:1"))]))).await.unwrap();
         assert_eq!(loaded[0].digest, Digest::of(&made.manifest), "{form}");
 
@@ -555,29 +555,29 @@ async fn archives_and_layers_come_in_every_form() {
         if form != "plain" {
             let cut = |whole: Vec<u8>| whole[..whole.len() - 20].to_vec();
             let error = load(&store, cut(compress(&docker_archive(&made, &["cut:1"])))).await.unwrap_err();
-            assert_eq!(chain(&error).last().unwrap(), &format!("the {form} stream is cut off: unexpected EOF"));
+            assert_eq!(chain(&error).last().unwrap(), &format!("the {form} stream is truncated: unexpected EOF"));
             let error =
                 store.import(Cursor::new(cut(compress(&tar))), None, ImportChanges::default()).await.unwrap_err();
-            assert_eq!(chain(&error).last().unwrap(), &format!("the {form} stream is cut off: unexpected EOF"));
+            assert_eq!(chain(&error).last().unwrap(), &format!("the {form} stream is truncated: unexpected EOF"));
             let mut broken = made;
             broken.layers[0] = cut(broken.layers[0].clone());
-            // Where the layer is not there yet.
+            // Use a store that does not have the layer yet.
             let other = self::store(&root.path().join(format!("{form}-broken")));
             let error = load(&other, docker_archive(&broken, &["broken:1"])).await.unwrap_err();
-            assert_eq!(chain(&error).last().unwrap(), &format!("the {form} stream is cut off: unexpected EOF"));
+            assert_eq!(chain(&error).last().unwrap(), &format!("the {form} stream is truncated: unexpected EOF"));
         }
     }
     imported.dedup();
     assert_eq!(imported.len(), 1, "an imported image does not depend on how its archive came");
 }
 
-/// What an error says, and what is behind it says.
+/// The messages of an error and its sources.
 fn chain(error: &dyn std::error::Error) -> Vec<String> {
     std::iter::successors(Some(error), |error| error.source()).map(ToString::to_string).collect()
 }
 
 #[tokio::test]
-async fn a_damaged_copy_without_another_source_is_not_called_repaired() {
+async fn corrupt_replica_without_a_source_is_not_reported_as_repaired() {
     let directory = tempfile::tempdir().unwrap();
     let store = store(directory.path());
     let blob = store.put_blob(b"copy").unwrap();

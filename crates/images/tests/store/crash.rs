@@ -1,4 +1,4 @@
-//! A process that pulls is killed at any moment; the store that it leaves is sound, and the pull is simply repeated.
+//! Kills a pulling process at arbitrary times. The store must stay consistent and the pull must succeed on retry.
 #![allow(clippy::unwrap_used, reason = "what a test needs and does not get ends it here")]
 
 use std::os::unix::process::ExitStatusExt as _;
@@ -10,7 +10,7 @@ use crate::support::*;
 use stack_oci::Digest;
 use stack_testkit::registry::Registry;
 
-/// Tells the child process, which is this program again, where to pull to and what.
+/// Environment variables that pass the store path and image name to the child process, which re-executes this binary.
 const ROOT: &str = "IMAGES_CRASH_ROOT";
 const NAME: &str = "IMAGES_CRASH_NAME";
 
@@ -44,7 +44,7 @@ fn start_child(root: &Path, name: &str) -> Killed {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_pull_leaves_a_store_in_which_it_can_be_repeated() {
+async fn killed_pull_can_be_retried() {
     let registry = Registry::start().unwrap();
     let layers: Vec<_> = (0..4)
         .map(|layer| {
@@ -60,7 +60,7 @@ async fn a_killed_pull_leaves_a_store_in_which_it_can_be_repeated() {
     registry.put_manifest("app", "1", OCI_MANIFEST, &image.manifest).unwrap();
     let name = format!("{}/app:1", registry.address());
 
-    // How long a whole pull takes here and now decides when to kill.
+    // Time a full pull to choose the kill times.
     let whole = tempfile::tempdir().unwrap();
     let started = Instant::now();
     assert!(start_child(whole.path(), &name).0.wait().unwrap().success());
@@ -71,7 +71,7 @@ async fn a_killed_pull_leaves_a_store_in_which_it_can_be_repeated() {
         let root = tempfile::tempdir().unwrap();
         let mut child = start_child(root.path(), &name);
         let deadline = Instant::now() + takes * moment / 8;
-        // The moment itself is what is varied here; nothing is waited for.
+        // This sleep varies the kill time; it does not wait for a condition.
         std::thread::sleep(deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(1)));
         let _ = child.0.kill();
         let status = child.0.wait().unwrap();
@@ -81,7 +81,7 @@ async fn a_killed_pull_leaves_a_store_in_which_it_can_be_repeated() {
         for found in store.list().unwrap() {
             check(&store, &found, &layers);
         }
-        // Whatever has a name is whole.
+        // Every committed blob must be intact.
         for entry in std::fs::read_dir(root.path().join("blobs/sha256")).unwrap() {
             let path = entry.unwrap().path();
             let content = std::fs::read(&path).unwrap();

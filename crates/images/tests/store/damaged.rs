@@ -1,4 +1,4 @@
-//! Layers with damage in every form: unpacking answers, and leaves no layer behind.
+//! Corrupt layers in every compression format: unpacking must terminate and leave nothing behind.
 #![allow(clippy::unwrap_used, reason = "what fails here fails the test")]
 
 use proptest::prelude::*;
@@ -12,7 +12,7 @@ use crate::support::{FORMS, archive, noise};
 proptest! {
     #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
     #[test]
-    fn damaged_layers_are_refused(
+    fn corrupt_layers_are_rejected(
         form in 0..FORMS.len(),
         changes in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>()), 0..4),
         cut in prop::option::of(any::<prop::sample::Index>()),
@@ -31,7 +31,7 @@ proptest! {
         let root = tempfile::tempdir().unwrap();
         let store = LayerStore::open(root.path(), UnpackLimits::default(), LayerForm::Directories).unwrap();
         let unpacked = store.unpack(&mut layer.as_slice(), &digest);
-        // Some bytes of a compressed form have no meaning.
+        // Some bytes of a compressed stream do not affect the output.
         prop_assert!(unpacked.is_ok() || layer != sound);
         drop(unpacked);
         prop_assert!(store.list().unwrap().is_empty());

@@ -1,5 +1,5 @@
-//! A process that pulls, loads, pushes, removes and prunes is killed at random moments. Its store is sound each time, keeps what it
-//! had acknowledged, and is empty after a prune.
+//! Kills a process that pulls, loads, pushes, removes and prunes at random times. Each time the store must be
+//! consistent, keep all acknowledged changes, and be empty after a prune.
 #![allow(clippy::unwrap_used, reason = "what a test needs and does not get ends it here")]
 
 use std::io::BufRead as _;
@@ -11,13 +11,14 @@ use crate::support::*;
 use stack_images::{PruneScope, Reference};
 use stack_testkit::registry::Registry;
 
-/// Tells the child process, which is this program again, where to work, with which registry, and in which order.
+/// Environment variables that pass the store path, registry and random seed to the child process, which re-executes
+/// this binary.
 const ROOT: &str = "IMAGES_KILLS_ROOT";
 const REGISTRY: &str = "IMAGES_KILLS_REGISTRY";
 const SEED: &str = "IMAGES_KILLS_SEED";
-/// The image that nobody removes.
+/// An image that is never removed.
 const KEPT: &str = "kept:1";
-/// The number of kills, by this many at a time.
+/// The total number of kills, and how many run in parallel.
 const KILLS: u64 = 200;
 const AT_ONCE: u64 = 4;
 
@@ -35,7 +36,7 @@ fn next(state: &mut u64) -> u64 {
     *state >> 33
 }
 
-/// Works until it is killed.
+/// Runs operations until killed.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "entry point of a child process"]
 async fn child_that_works() {
@@ -49,7 +50,7 @@ async fn child_that_works() {
     loop {
         let kept = store.get(KEPT).unwrap().digest;
         let in_use = |digest: &stack_oci::Digest| (*digest == kept).then(|| "the test".to_owned());
-        // What is refused because of an earlier step is no failure: the parent looks at the result.
+        // Ignore errors caused by earlier operations. The parent checks the result.
         match next(&mut dice) % 6 {
             0 | 1 => drop(store.pull(&pulled, None, &|_| ()).await),
             2 => drop(store.load(tokio::fs::File::open(root.join("loaded.tar")).await.unwrap()).await),
@@ -92,7 +93,7 @@ fn several_layers(label: &str, seed: u64) -> TestImage {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_kill_damages_a_store_or_leaves_anything_behind() {
+async fn kills_never_corrupt_the_store_or_leave_garbage() {
     let registry = Registry::start().unwrap();
     let pulled = several_layers("pulled", 1);
     for blob in pulled.layers.iter().chain([&pulled.config]) {
@@ -114,7 +115,7 @@ async fn no_kill_damages_a_store_or_leaves_anything_behind() {
                 let moment = Duration::from_micros(next(&mut dice) % 60_000);
                 let killed = tokio::task::spawn_blocking(move || {
                     let child = start_child(&path, &address, seed);
-                    // The moment itself is what is varied here; nothing is waited for.
+                    // This sleep varies the kill time; it does not wait for a condition.
                     std::thread::sleep(moment);
                     drop(child);
                 });

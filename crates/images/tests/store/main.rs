@@ -1,4 +1,4 @@
-//! The image store on real file systems and with real registries. One program, so that it is linked once.
+//! Tests of the image store with real file systems and registries. They form one binary to save link time.
 
 mod archives;
 mod crash;

@@ -1,5 +1,5 @@
-//! Pulling: from a real registry, and from one that misbehaves in every way that registries and networks do. Pushing to one that
-//! is slow.
+//! Pulls from a real registry and from a fake one that simulates registry and network faults, and pushes to a slow
+//! registry.
 #![allow(clippy::unwrap_used, reason = "what a test needs and does not get ends it here")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -48,7 +48,7 @@ fn nothing_left(root: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_real_registry_with_a_password_is_pulled_from_by_tag_and_digest() {
+async fn pulls_by_tag_and_digest_from_a_real_authenticated_registry() {
     let mut registry = Registry::start_with_password("robot", "hunter2").unwrap();
     let plain = archive(&[("bin/", b""), ("bin/busybox", &std::fs::read(stack_testenv::busybox()).unwrap())]);
     let second = archive(&[("etc/", b""), ("etc/name", b"zstd")]);
@@ -100,7 +100,7 @@ async fn a_real_registry_with_a_password_is_pulled_from_by_tag_and_digest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn of_an_index_the_image_for_this_platform_is_pulled() {
+async fn pull_selects_this_platform_from_an_index() {
     let registry = Registry::start().unwrap();
     let (mine, other) = (small_image("mine"), small_image("other"));
     put(&registry, "multi", "mine", &mine);
@@ -135,11 +135,11 @@ async fn of_an_index_the_image_for_this_platform_is_pulled() {
     let config = RegistryConfig { platform: Some(platform), ..quick() };
     let elsewhere = tempfile::tempdir().unwrap();
     let error = pull(&ImageStore::open(elsewhere.path(), config).unwrap(), &name).await.unwrap_err();
-    assert!(error.to_string().contains("there is no image for linux/riscv64"), "{error}");
+    assert!(error.to_string().contains("no image for linux/riscv64"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_goes_on_where_it_broke_off() {
+async fn interrupted_transfer_resumes() {
     let plain = archive(&[("noise", &noise(1, 600_000))]);
     let image = image("resumed", &[(plain.clone(), &plain)]);
     for knows_ranges in [true, false] {
@@ -181,7 +181,7 @@ async fn a_transfer_goes_on_where_it_broke_off() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_that_never_gets_further_is_given_up() {
+async fn transfer_without_progress_fails() {
     let image = small_image("stuck");
     let (inner, layer) = (contents(&[&image]), Digest::of(&image.layers[0]).to_string());
     let registry = FakeRegistry::start(move |request| {
@@ -200,10 +200,10 @@ async fn a_transfer_that_never_gets_further_is_given_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_what_was_promised_is_refused_and_not_kept() {
+async fn mismatched_content_is_rejected_and_not_stored() {
     let good = small_image("good");
     let other = archive(&[("bin/", b""), ("bin/run", b"evil")]);
-    // The same length, so that only the digest tells.
+    // Keep the same length, so that only the digest reveals the change.
     let mut changed = good.layers[0].clone();
     let last = changed.len() - 1;
     changed[last] ^= 1;
@@ -250,7 +250,7 @@ async fn what_is_not_what_was_promised_is_refused_and_not_kept() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_mirror_is_asked_first_and_not_believed() {
+async fn mirror_is_tried_first_and_verified() {
     let image = small_image("mirrored");
     let origin = fake(&[&image]);
     let (inner, layer) = (contents(&[&image]), Digest::of(&image.layers[0]).to_string());
@@ -279,7 +279,7 @@ async fn a_mirror_is_asked_first_and_not_believed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_token_is_fetched_once_renewed_when_it_runs_out_and_goes_nowhere_else() {
+async fn token_is_cached_renewed_on_expiry_and_not_leaked() {
     let image = small_image("token");
     let storage = {
         let layer = image.layers[0].clone();
@@ -299,7 +299,7 @@ async fn a_token_is_fetched_once_renewed_when_it_runs_out_and_goes_nowhere_else(
     let (inner, layer) = (contents(&[&image]), Digest::of(&image.layers[0]).to_string());
     let (realm, target) = (tokens.address, storage.address);
     let registry = FakeRegistry::start(move |request| {
-        // The first token is good for the manifests only.
+        // The first token is valid only for manifests.
         let wanted = if request.path.contains("/blobs/") { "Bearer token-1" } else { "Bearer token-0" };
         if request.headers.get("authorization").map(String::as_str) != Some(wanted) {
             let challenge =
@@ -332,7 +332,7 @@ async fn a_token_is_fetched_once_renewed_when_it_runs_out_and_goes_nowhere_else(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn passing_failures_are_repeated_and_refusals_are_not() {
+async fn transient_failures_are_retried_and_rejections_are_not() {
     let image = small_image("busy");
     let (inner, asked) = (contents(&[&image]), AtomicUsize::new(0));
     let registry = FakeRegistry::start(move |request| {
@@ -366,12 +366,12 @@ async fn passing_failures_are_repeated_and_refusals_are_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn plain_http_is_spoken_only_where_it_is_allowed() {
+async fn plain_http_is_used_only_if_allowed() {
     let image = small_image("plain");
     let registry = fake(&[&image]);
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
-    // An address that is not a loopback one, and that Linux connects to this host all the same.
+    // Use a non-loopback address that Linux still routes to this host.
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let outside = std::net::SocketAddr::from((Ipv4Addr::UNSPECIFIED, listener.local_addr().unwrap().port()));
     let (inside, stop) = (registry.address, Arc::new(std::sync::atomic::AtomicBool::new(false)));
@@ -401,7 +401,7 @@ async fn plain_http_is_spoken_only_where_it_is_allowed() {
     assert_eq!(allowed.unwrap().digest, Digest::of(&image.manifest));
 }
 
-/// Passes one connection on and notes its first byte.
+/// Proxies one connection and records its first byte.
 fn relay(mut client: TcpStream, to: std::net::SocketAddr, heard: Arc<Mutex<Vec<u8>>>) {
     std::thread::spawn(move || {
         let mut first = [0];
@@ -421,14 +421,14 @@ fn relay(mut client: TcpStream, to: std::net::SocketAddr, heard: Arc<Mutex<Vec<u
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registry_with_its_own_certificate_authority_is_trusted_only_if_configured() {
+async fn private_ca_is_trusted_only_if_configured() {
     let authority_key = rcgen::KeyPair::generate().unwrap();
     let mut parameters = rcgen::CertificateParams::new(Vec::new()).unwrap();
     parameters.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let authority = parameters.self_signed(&authority_key).unwrap();
     let key = rcgen::KeyPair::generate().unwrap();
     let issuer = rcgen::Issuer::new(parameters, authority_key);
-    // An address that is not a loopback one, and that Linux connects to this host all the same: any certificate will do there.
+    // Use a non-loopback address that Linux still routes to this host, because any certificate is accepted on loopback.
     let names = vec!["0.0.0.0".to_owned()];
     let certificate = rcgen::CertificateParams::new(names).unwrap().signed_by(&key, &issuer).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -459,7 +459,7 @@ async fn a_registry_with_its_own_certificate_authority_is_trusted_only_if_config
     let store = ImageStore::open(&root.path().join("images"), config.clone()).unwrap();
     assert_eq!(pull(&store, &name).await.unwrap().digest, Digest::of(&image.manifest));
 
-    std::fs::write(&file, "no certificate").unwrap();
+    std::fs::write(&file, "no PEM certificate").unwrap();
     let refused = |config| match ImageStore::open(&root.path().join("other"), config) {
         Err(OpenError::Registries(error)) => error,
         Err(error) => panic!("another error: {error}"),
@@ -478,7 +478,7 @@ async fn a_registry_with_its_own_certificate_authority_is_trusted_only_if_config
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pulls_at_the_same_time_share_their_layers() {
+async fn concurrent_pulls_share_layers() {
     let shared = archive(&[("shared", &noise(7, 200_000))]);
     let images: Vec<_> = (0..4)
         .map(|number| {
@@ -500,7 +500,7 @@ async fn pulls_at_the_same_time_share_their_layers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_full_disk_is_told_and_can_be_tried_again() {
+async fn pull_reports_a_full_disk_and_can_be_retried() {
     struct SmallDisk(tempfile::TempDir);
     impl Drop for SmallDisk {
         fn drop(&mut self) {
@@ -519,13 +519,13 @@ async fn a_full_disk_is_told_and_can_be_tried_again() {
     let error = pull(&store, &name).await.unwrap_err();
     assert!(matches!(error, PullError::DiskFull) && error.is_retryable(), "{error:?}");
     nothing_left(&root);
-    // Somebody makes room.
+    // Grow the disk.
     mount(nix::mount::MsFlags::MS_REMOUNT, "size=64m").unwrap();
     pull(&store, &name).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pull_that_is_abandoned_leaves_nothing_half_done() {
+async fn cancelled_pull_leaves_no_partial_state() {
     let plain = archive(&[("noise", &noise(3, 2_000_000))]);
     let image = image("abandoned", &[(plain.clone(), &plain)]);
     let registry = fake(&[&image]);
@@ -546,13 +546,13 @@ async fn a_pull_that_is_abandoned_leaves_nothing_half_done() {
             _ = pull => {}
         }
     }
-    // The same store goes on at once, whatever the abandoned work is still doing.
+    // The store is usable immediately, even while the cancelled work is still running.
     let pulled = pull(&store, &name.to_string()).await.unwrap();
     assert_eq!(std::fs::read(files_of(&store, &pulled, 0).join("noise")).unwrap().len(), 2_000_000);
     nothing_left(root.path());
 }
 
-/// A registry that has nothing and takes everything, at most a mebibyte in each `pause`. It serves until the test ends.
+/// An empty registry that accepts any upload at up to 1 MiB per `pause`. It runs until the test ends.
 fn slow_registry(pause: Duration) -> std::net::SocketAddr {
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let address = listener.local_addr().unwrap();
@@ -564,7 +564,7 @@ fn slow_registry(pause: Duration) -> std::net::SocketAddr {
     address
 }
 
-/// One request. Whoever sent it may be gone before its end.
+/// Handles one request. The client may disconnect early.
 fn take_slowly(client: TcpStream, pause: Duration) -> std::io::Result<()> {
     let mut reader = BufReader::new(client);
     let (mut method, mut length) = (String::new(), 0);
@@ -598,12 +598,12 @@ fn take_slowly(client: TcpStream, pause: Duration) -> std::io::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_a_push_that_stands_still_is_given_up() {
+async fn push_times_out_only_when_stalled() {
     let root = tempfile::tempdir().unwrap();
     let stall_timeout = Duration::from_secs(2);
     let settings = RegistryConfig { stall_timeout, attempts: 1, ..quick() };
     let store = ImageStore::open(root.path(), settings).unwrap();
-    // More than the kernel takes in advance, and nothing that could be made smaller.
+    // Incompressible, and larger than the kernel's socket buffers.
     let tar = archive(&[("large", &noise(7, 24 << 20))]);
     let push = async |pause| {
         let name: Reference = format!("{}/slow:1", slow_registry(pause)).parse().unwrap();
@@ -615,11 +615,11 @@ async fn only_a_push_that_stands_still_is_given_up() {
     assert!(began.elapsed() > stall_timeout, "it was sent too fast to tell");
     let error = push(Duration::from_secs(3600)).await.unwrap_err();
     let text = format!("{error:?}");
-    assert!(text.contains("took nothing for 2 s"), "{text}");
+    assert!(text.contains("stalled for 2 s"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_knows_the_credentials_and_a_token_has_others_made() {
+async fn credential_helper_and_identity_token_authenticate() {
     use std::os::unix::fs::PermissionsExt as _;
     let image = small_image("helped");
     let inner = contents(&[&image]);
@@ -660,7 +660,7 @@ read registry; [ "$1" = get ] && printf '{"ServerURL":"%s","Username":"<token>",
     assert_eq!(tokens.seen("/token")[0].method, "POST");
     assert_eq!(store.tags(&name.parse().unwrap(), None).await.unwrap(), ["a", "b"]);
 
-    // Without it each scope is asked for by itself.
+    // Without an identity token, each scope is sent as a separate parameter.
     let credentials = Credentials { username: "me".into(), password: "secret".into() };
     store.resolve(&name.parse().unwrap(), Some(&credentials)).await.unwrap();
     let asked = tokens.seen("/token").pop().unwrap().path;
@@ -674,7 +674,7 @@ read registry; [ "$1" = get ] && printf '{"ServerURL":"%s","Username":"<token>",
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refresh_token_follows_no_redirect_to_another_host() {
+async fn refresh_token_is_not_redirected_to_another_host() {
     let other = FakeRegistry::start(|_| Answer {
         status: 200,
         body: br#"{"access_token":"short"}"#.to_vec(),
@@ -703,7 +703,7 @@ async fn a_refresh_token_follows_no_redirect_to_another_host() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_silent_mirror_costs_one_timeout_for_all_pulls() {
+async fn unresponsive_mirror_costs_one_timeout_across_pulls() {
     let origin = fake(&[&small_image("mirrored")]);
     let silent_mirror = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
     let timeout = std::time::Duration::from_secs(1);
@@ -719,7 +719,7 @@ async fn a_silent_mirror_costs_one_timeout_for_all_pulls() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_rate_limit_is_reported_at_once_with_its_text() {
+async fn long_rate_limit_is_reported_immediately_with_its_message() {
     let root = tempfile::tempdir().unwrap();
     let store = store(root.path());
     for retry_after in ["21600", "Fri, 01 Jan 2100 00:00:00 GMT"] {
@@ -736,7 +736,7 @@ async fn a_long_rate_limit_is_reported_at_once_with_its_text() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_empty_token_gives_way_to_the_access_token() {
+async fn empty_token_falls_back_to_the_access_token() {
     let tokens = FakeRegistry::start(|_| Answer {
         status: 200,
         body: br#"{"token":"","access_token":"good"}"#.to_vec(),

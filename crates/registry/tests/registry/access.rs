@@ -39,7 +39,7 @@ async fn readers_may_not_write() {
 }
 
 #[tokio::test]
-async fn everybody_may_pull_if_allowed() {
+async fn anonymous_pull_works_if_enabled() {
     let served = Served::start(Settings { anonymous_pull: true, ..Settings::default() }).await;
     served.put_image("app", "1", "a layer").await;
     let request = served.plain(Method::GET, "/v2/app/manifests/1");
@@ -50,7 +50,7 @@ async fn everybody_may_pull_if_allowed() {
     let answer = served.plain(Method::POST, "/v2/app/blobs/uploads/").send().await.unwrap();
     assert_eq!(answer.status(), 401);
 
-    // Docker decides by this address whether it needs a login.
+    // Docker uses this endpoint to decide whether it needs a login.
     let answer = served.plain(Method::GET, "/v2/").send().await.unwrap();
     assert_eq!(answer.status(), 401);
     let realm = format!("https://{}/v2/_token", served.address);
@@ -73,17 +73,17 @@ async fn everybody_may_pull_if_allowed() {
     let writer = token(Some("secret"), "repository:app:pull,push").await.unwrap();
     assert_eq!(ask(Method::POST, "/v2/app/blobs/uploads/", &writer).await, 202);
     assert_eq!(token(Some("wrong"), "").await, None);
-    // The login of another registry, which Docker sends to a mirror.
+    // Docker sends another registry's credentials to a mirror.
     assert_eq!(token(Some("wrong"), "repository:library/nginx:pull").await, Some(nobody));
 }
 
 #[tokio::test]
-async fn answers_about_logins_are_remembered() {
+async fn login_results_are_cached() {
     let served = Served::start(Settings::default()).await;
     for _ in 0..20 {
         assert_eq!(served.get("/v2/").await.status(), 200);
     }
-    // A slow machine may need more than the few seconds that an answer counts.
+    // On a slow machine, the cache entry may expire during the test.
     assert!(served.catalogue.checked.load(Ordering::Relaxed) < 20);
 }
 
@@ -100,7 +100,7 @@ async fn a_certificate_replaces_the_login() {
 }
 
 #[tokio::test]
-async fn guessing_is_slow_and_others_do_not_wait() {
+async fn brute_force_is_throttled_without_delaying_other_clients() {
     let served = Served::start(Settings::default()).await;
     assert_eq!(served.get("/v2/").await.status(), 200);
     let start = Instant::now();

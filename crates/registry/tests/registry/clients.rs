@@ -1,4 +1,4 @@
-//! skopeo, the client of Debian, copies images in and out.
+//! Copies images in and out with Debian's skopeo.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ async fn run(arguments: &[&str]) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Everything below a directory.
+/// All files under a directory.
 fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let (mut found, mut next) = (BTreeMap::new(), vec![root.to_owned()]);
     while let Some(directory) = next.pop() {

@@ -1,4 +1,4 @@
-//! What the conformance tests of the distribution specification 1.1 check, in their four groups.
+//! The four groups of conformance tests from the distribution specification 1.1.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -103,7 +103,7 @@ async fn push() {
 }
 
 #[tokio::test]
-async fn mounts_of_other_repositories() {
+async fn cross_repository_mounts() {
     let served = Served::start(Settings::default()).await;
     let digest = served.put_blob("one", "content").await;
     for from in ["&from=one", ""] {
@@ -118,7 +118,7 @@ async fn mounts_of_other_repositories() {
     assert!(header(&answer, "location").starts_with("/v2/two/blobs/uploads/"));
 }
 
-/// A manifest about another one.
+/// A manifest that refers to a subject.
 fn about(subject: &Value, config: &Digest, kind: Option<&str>, config_kind: &str, note: &str) -> Value {
     let mut manifest = image((config, 2), &[]);
     manifest["config"]["mediaType"] = config_kind.into();
@@ -148,7 +148,7 @@ async fn content_discovery() {
     assert!(!served.get("/v2/app/tags/list?n=4").await.headers().contains_key("link"));
 
     let config = served.put_blob("app", "{}").await;
-    // Before and after the subject itself.
+    // Push referrers both before and after their subject.
     let subject = image((&config, 2), &[(&config, 2)]);
     let missing = image((&config, 2), &[(&config, 2), (&config, 2)]);
     let (a, b, empty) = ("application/vnd.a", "application/vnd.b", "application/vnd.oci.empty.v1+json");
@@ -206,7 +206,7 @@ async fn content_management() {
     let blob = manifest["config"]["digest"].as_str().unwrap();
     let delete = async |path: &str| served.request(Method::DELETE, &format!("/v2/app/{path}")).send().await.unwrap();
 
-    // An image needs it.
+    // An image references it.
     let (status, code, reason) = refusal(delete(&format!("blobs/{blob}")).await).await;
     assert_eq!((status, code.as_str()), (405, "UNSUPPORTED"), "{reason}");
 

@@ -1,4 +1,4 @@
-//! The registry over real connections, with a catalogue in memory.
+//! Tests of the registry over real connections, with an in-memory catalogue.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "what fails here fails the test")]
 
 mod access;

@@ -1,4 +1,4 @@
-//! Images of another registry, a real one on loopback.
+//! Mirroring of a real upstream registry on loopback.
 
 use futures::StreamExt as _;
 use reqwest::Method;
@@ -24,7 +24,7 @@ fn component(upstream: &Registry) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn images_come_through_and_stay() {
+async fn mirrored_images_are_served_and_cached() {
     let mut upstream = Registry::start().unwrap();
     let layer = noise(1, 3_000_000);
     let manifest = upstream.put_image("team/app", "base", &layer, &json!({})).unwrap();
@@ -36,7 +36,7 @@ async fn images_come_through_and_stay() {
     let settings = Settings { upstreams: vec![upstream.address()], ..Settings::default() };
     let served = Served::start(settings).await;
     let namespace = format!("ns={}", upstream.address());
-    // As containerd asks.
+    // The request form that containerd uses.
     let answer = served.get(&format!("/v2/team/app/manifests/1?{namespace}")).await;
     assert_eq!((answer.status().as_u16(), header(&answer, "docker-content-digest")), (200, index.clone()));
     assert_eq!(answer.text().await.unwrap(), size.to_string());
@@ -50,12 +50,12 @@ async fn images_come_through_and_stay() {
     let config = document["config"]["digest"].as_str().unwrap();
     assert_eq!(served.get(&format!("/v2/team/app/blobs/{config}?{namespace}")).await.status(), 200);
 
-    // The cluster learns it when it is complete.
+    // It is published to the cluster once it is complete.
     let name = format!("{}/team/app", component(&upstream));
     let knows = async || served.get(&format!("/v2/{name}/tags/list")).await.text().await.unwrap().contains(r#"["1"]"#);
     until("the catalogue has the tag", knows).await;
 
-    // Without its registry, also after a restart.
+    // It is served with the upstream down, even after a restart.
     upstream.stop();
     let served = served.restart().await;
     let answer = served.get(&format!("/v2/team/app/manifests/1?{namespace}")).await;
@@ -64,12 +64,12 @@ async fn images_come_through_and_stay() {
     assert_eq!(served.store.collect().await.unwrap(), 0);
     let answer = served.request(Method::GET, &format!("/v2/{name}/blobs/{digest}")).header("range", "bytes=5-9");
     assert_eq!(answer.send().await.unwrap().bytes().await.unwrap(), layer[5..10]);
-    // What was never asked for is not known.
+    // An image that was never requested is not cached.
     assert_eq!(refusal(served.get(&format!("/v2/team/other/manifests/1?{namespace}")).await).await.0, 503);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_blob_comes_through_a_host_that_has_not_seen_its_manifest() {
+async fn blob_is_served_by_a_host_that_has_not_seen_its_manifest() {
     let (upstream, layer) = (Registry::start().unwrap(), noise(2, 100_000));
     upstream.put_image("app", "1", &layer, &json!({})).unwrap();
     let served = Served::start(Settings { upstreams: vec![upstream.address()], ..Settings::default() }).await;
@@ -79,7 +79,7 @@ async fn a_blob_comes_through_a_host_that_has_not_seen_its_manifest() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_other_registries_are_not_mixed() {
+async fn names_from_different_upstreams_stay_separate() {
     let upstream = Registry::start().unwrap();
     upstream.put_image("app", "1", b"other", &json!({})).unwrap();
     let settings = Settings { upstreams: vec![upstream.address()], ..Settings::default() };
@@ -93,7 +93,7 @@ async fn names_of_other_registries_are_not_mixed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unused_images_of_others_go_after_a_week() {
+async fn unused_mirrored_images_expire_after_a_week() {
     let upstream = Registry::start().unwrap();
     upstream.put_image("app", "1", b"a layer", &json!({})).unwrap();
     let settings = Settings { upstreams: vec![upstream.address()], ..Settings::default() };
@@ -101,7 +101,7 @@ async fn unused_images_of_others_go_after_a_week() {
     let path = format!("/v2/{}/app/manifests/1", component(&upstream));
     assert_eq!(served.get(&path).await.status(), 200);
     let served = served.restart_after(100).await;
-    // In use: it gets another week.
+    // Using the image extends its pin by a week.
     assert_eq!(served.get(&path).await.status(), 200);
     served.registry.tidy().await;
     let served = served.restart_after(100).await;
@@ -113,9 +113,9 @@ async fn unused_images_of_others_go_after_a_week() {
     assert_eq!(served.get(&path).await.status(), 200, "it comes again");
 }
 
-/// A push of an image whose base came through the mirror only as a name.
+/// Pushes an image whose base layers were only looked up through the mirror, never downloaded.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pushed_image_brings_its_base() {
+async fn pushing_an_image_fetches_its_base_layers() {
     let upstream = Registry::start().unwrap();
     let layer = noise(2, 500_000);
     let base = upstream.put_image("base", "1", &layer, &json!({})).unwrap();

@@ -1,4 +1,4 @@
-//! Headers, ranges, lists and refusals.
+//! Headers, ranges, lists and errors.
 
 use std::sync::atomic::Ordering;
 
@@ -11,7 +11,7 @@ use stack_registry::Settings;
 use crate::support::{OCI_INDEX, OCI_MANIFEST, Served, header, image, refusal};
 
 #[tokio::test]
-async fn parts_of_blobs_here_and_elsewhere() {
+async fn ranges_work_for_local_and_remote_blobs() {
     let served = Served::start(Settings::default()).await;
     let (manifest, _) = served.put_image("app", "1", "0123456789").await;
     let layer: Digest = manifest["layers"][0]["digest"].as_str().unwrap().parse().unwrap();
@@ -54,7 +54,7 @@ async fn parts_of_blobs_here_and_elsewhere() {
 }
 
 #[tokio::test]
-async fn a_manifest_of_another_host_is_verified() {
+async fn manifest_from_another_host_is_verified() {
     let served = Served::start(Settings::default()).await;
     let (manifest, digest) = served.put_image("app", "1", "a layer").await;
     let pins: Vec<_> = served.store.pins().unwrap().into_keys().collect();
@@ -66,7 +66,7 @@ async fn a_manifest_of_another_host_is_verified() {
     put("other".to_owned());
     let (status, _, reason) = refusal(served.get("/v2/app/manifests/1").await).await;
     assert_eq!(status, 503);
-    assert!(reason.contains("other content"), "{reason}");
+    assert!(reason.contains("wrong digest"), "{reason}");
     put(manifest.to_string());
     let answer = served.get("/v2/app/manifests/1").await;
     let tag = header(&answer, "etag");
@@ -76,7 +76,7 @@ async fn a_manifest_of_another_host_is_verified() {
 }
 
 #[tokio::test]
-async fn repositories_come_in_pages() {
+async fn repositories_are_paginated() {
     let served = Served::start(Settings::default()).await;
     for repository in ["c", "a/b", "b"] {
         served.put_image(repository, "1", "a layer").await;
@@ -88,7 +88,7 @@ async fn repositories_come_in_pages() {
 }
 
 #[tokio::test]
-async fn manifests_without_their_content_are_refused() {
+async fn manifests_with_missing_content_are_rejected() {
     let served = Served::start(Settings::default()).await;
     let config = served.put_blob("app", "{}").await;
     let missing = Digest::of(b"missing");
@@ -102,7 +102,7 @@ async fn manifests_without_their_content_are_refused() {
         (image((&missing, 7), &[]), "MANIFEST_BLOB_UNKNOWN", missing.as_str()),
         (image((&config, 2), &[(&missing, 7)]), "MANIFEST_BLOB_UNKNOWN", missing.as_str()),
         (index(&missing), "MANIFEST_BLOB_UNKNOWN", missing.as_str()),
-        (image((&config, 3), &[]), "MANIFEST_INVALID", "has 3 bytes, but it has 2"),
+        (image((&config, 3), &[]), "MANIFEST_INVALID", "as 3 bytes, but the blob is 2"),
         (json!({ "schemaVersion": 1 }), "MANIFEST_INVALID", "schema 1"),
         (json!(deep), "MANIFEST_INVALID", "not a valid manifest"),
     ] {
@@ -117,7 +117,7 @@ async fn manifests_without_their_content_are_refused() {
 }
 
 #[tokio::test]
-async fn a_manifest_may_have_4_mib() {
+async fn manifest_size_limit_is_4_mib() {
     let served = Served::start(Settings::default()).await;
     let config = served.put_blob("app", "{}").await;
     let mut manifest = image((&config, 2), &[]);
@@ -132,7 +132,7 @@ async fn a_manifest_may_have_4_mib() {
 }
 
 #[tokio::test]
-async fn wrong_requests_get_the_codes_of_the_specification() {
+async fn invalid_requests_get_the_specified_error_codes() {
     let served = Served::start(Settings::default()).await;
     let sha512 = format!("sha512:{}", "0".repeat(128));
     for (method, path, status, code) in [

@@ -1,4 +1,4 @@
-//! A registry on a free port of loopback, and its client.
+//! A registry on a free loopback port, and a client for it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -26,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 
 pub const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 pub const OCI_INDEX: &str = "application/vnd.oci.image.index.v1+json";
-/// How long anything may take on a busy machine.
+/// A timeout generous enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 #[derive(Default)]
@@ -35,15 +35,15 @@ struct Repository {
     manifests: BTreeMap<Digest, Found>,
 }
 
-/// A cluster in memory.
+/// An in-memory cluster.
 #[derive(Default)]
 pub struct Memory {
     repositories: Mutex<BTreeMap<String, Repository>>,
-    /// Content of other hosts.
+    /// Content stored on other hosts.
     pub elsewhere: Mutex<BTreeMap<Digest, Bytes>>,
-    /// Whether no controller answers.
+    /// Simulates unresponsive controllers.
     pub is_silent: AtomicBool,
-    /// How many logins were checked.
+    /// Number of login checks.
     pub checked: AtomicUsize,
 }
 
@@ -172,7 +172,7 @@ impl Catalogue for Memory {
     }
 }
 
-/// A registry that runs.
+/// A running registry.
 pub struct Served {
     pub address: SocketAddr,
     pub registry: Registry,
@@ -195,7 +195,7 @@ pub async fn until(what: &str, condition: impl AsyncFn() -> bool) {
     }
 }
 
-/// Opens the store; a former one may still end its last work.
+/// Opens the store, retrying while a previous instance finishes its work.
 async fn open(root: &Path) -> ImageStore {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -207,14 +207,14 @@ async fn open(root: &Path) -> ImageStore {
     }
 }
 
-/// A certificate that signs itself, and its key.
+/// A self-signed certificate and its key.
 type Identity = rcgen::CertifiedKey<rcgen::KeyPair>;
 
 fn identity() -> Identity {
     rcgen::generate_simple_self_signed(["127.0.0.1".to_owned(), "localhost".to_owned()]).unwrap()
 }
 
-/// TLS for clients without a certificate, and for one with `client`, which may write.
+/// TLS settings with optional client certificates. `client` gets write access.
 fn tls(client: &Identity) -> Tls {
     let made = identity();
     let key = rustls_pki_types::PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
@@ -252,12 +252,12 @@ impl Served {
         Self { address, registry, catalogue, store, client, identity, settings, root, stop, ended }
     }
 
-    /// The same host after a restart of its daemon, with another port.
+    /// Restarts the registry with the same data on another port.
     pub async fn restart(self) -> Self {
         self.restart_after(0).await
     }
 
-    /// The same so many hours later, as far as pins know.
+    /// Like `restart`, with the pins aged by `hours`.
     pub async fn restart_after(self, hours: u64) -> Self {
         let Self { registry, store, catalogue, settings, root, stop, ended, client, .. } = self;
         drop(client);
@@ -276,18 +276,18 @@ impl Served {
         Self::start_in(root, catalogue, settings).await
     }
 
-    /// A client with a certificate, which speaks only HTTP/1.1.
+    /// An HTTP/1.1-only client with a certificate.
     pub fn certified(&self) -> Client {
         let text = self.identity.cert.pem() + &self.identity.signing_key.serialize_pem();
         client().http1_only().identity(reqwest::Identity::from_pem(text.as_bytes()).unwrap()).build().unwrap()
     }
 
-    /// A request without a login. `path` may be the `Location` of an answer.
+    /// A request without a login. `path` may be the `Location` of a response.
     pub fn plain(&self, method: Method, path: &str) -> RequestBuilder {
         self.client.request(method, format!("https://{}{path}", self.address))
     }
 
-    /// A request that may write.
+    /// A request with write access.
     pub fn request(&self, method: Method, path: &str) -> RequestBuilder {
         self.plain(method, path).basic_auth("writer", Some("secret"))
     }
@@ -302,7 +302,7 @@ impl Served {
         serde_json::from_slice(&answer.bytes().await.unwrap()).unwrap()
     }
 
-    /// Starts an upload and answers its address.
+    /// Starts an upload and returns its URL.
     pub async fn upload(&self, repository: &str) -> String {
         let answer = self.request(Method::POST, &format!("/v2/{repository}/blobs/uploads/")).send().await.unwrap();
         assert_eq!(answer.status(), 202);
@@ -324,7 +324,7 @@ impl Served {
         request.header("content-type", kind).body(manifest.to_string()).send().await.unwrap()
     }
 
-    /// Pushes an image of one layer. Answers its manifest and digest.
+    /// Pushes a single-layer image. Returns its manifest and digest.
     pub async fn put_image(&self, repository: &str, tag: &str, layer: &str) -> (Value, Digest) {
         let config = self.put_blob(repository, r#"{"architecture":"amd64"}"#).await;
         let content = self.put_blob(repository, layer.to_owned()).await;
@@ -336,7 +336,7 @@ impl Served {
     }
 }
 
-/// A manifest of a configuration and layers, with their lengths.
+/// A manifest for a configuration and layers, each given with its size.
 pub fn image(config: (&Digest, usize), layers: &[(&Digest, usize)]) -> Value {
     let descriptor =
         |(digest, size): (&Digest, usize), kind: &str| json!({ "mediaType": kind, "digest": digest, "size": size });
@@ -353,7 +353,7 @@ pub fn header(answer: &Response, name: &str) -> String {
     value.to_str().unwrap().to_owned()
 }
 
-/// The status, the code of the specification, and the text for people.
+/// The status, error code and message of an error response.
 pub async fn refusal(answer: Response) -> (u16, String, String) {
     let status = answer.status().as_u16();
     let text = answer.text().await.unwrap();

@@ -1,4 +1,4 @@
-//! Uploads that break off, compete or are given up.
+//! Interrupted, concurrent and abandoned uploads.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,7 +13,7 @@ use tempfile::TempDir;
 
 use crate::support::{PATIENCE, Served, header, image, refusal, until};
 
-/// How much came, according to the registry.
+/// The upload size reported by the registry.
 async fn bytes(served: &Served, location: &str) -> u64 {
     let answer = served.get(location).await;
     assert_eq!(answer.status(), 204);
@@ -21,7 +21,7 @@ async fn bytes(served: &Served, location: &str) -> u64 {
     range.strip_prefix("0-").unwrap().parse::<u64>().unwrap() + 1
 }
 
-/// Sends some bytes and then nothing, until it is dropped.
+/// Sends some bytes and then stalls until dropped.
 fn hanging(served: &Served, location: &str, start: Bytes) -> tokio::task::JoinHandle<()> {
     let pieces = futures::stream::iter([Ok::<_, std::io::Error>(start)]).chain(futures::stream::pending());
     let request = served.request(Method::PATCH, location).body(Body::wrap_stream(pieces));
@@ -31,7 +31,7 @@ fn hanging(served: &Served, location: &str, start: Bytes) -> tokio::task::JoinHa
 }
 
 #[tokio::test]
-async fn an_upload_goes_on_after_a_broken_connection_and_a_restart() {
+async fn upload_resumes_after_a_dropped_connection_and_a_restart() {
     let served = Served::start(Settings::default()).await;
     let whole: Vec<u8> = (0..5_000_000u32).map(|number| (number.wrapping_mul(2_654_435_761) >> 24) as u8).collect();
     let digest = Digest::of(&whole);
@@ -41,7 +41,7 @@ async fn an_upload_goes_on_after_a_broken_connection_and_a_restart() {
     sender.abort();
 
     let served = served.restart().await;
-    // The client may have broken off before it had sent the rest.
+    // The client may have disconnected before sending the rest.
     let kept = usize::try_from(bytes(&served, &location).await).unwrap();
     assert!((2_000_000..=3_000_000).contains(&kept), "{kept}");
     assert_eq!(served.get(&format!("/v2/app/blobs/{digest}")).await.status(), 404);
@@ -52,7 +52,7 @@ async fn an_upload_goes_on_after_a_broken_connection_and_a_restart() {
     assert_eq!(request.body(whole[4_000_000..].to_vec()).send().await.unwrap().status(), 201);
     assert_eq!(served.get(&format!("/v2/app/blobs/{digest}")).await.bytes().await.unwrap(), whole);
 
-    // It waits for its manifest, also after a restart.
+    // The blob stays pinned for its manifest across a restart.
     let served = served.restart().await;
     assert_eq!(served.get(&format!("/v2/app/blobs/{digest}")).await.status(), 200);
     assert_eq!(served.store.collect().await.unwrap(), 0);
@@ -64,7 +64,7 @@ async fn a_new_request_takes_over() {
     let location = served.upload("app").await;
     let sender = hanging(&served, &location, Bytes::from_static(b"hel"));
     let deadline = Instant::now() + PATIENCE;
-    // Its part is written when the next request comes, so it may take several.
+    // Buffered data is written only when the next request arrives, so this may take several attempts.
     loop {
         assert!(Instant::now() < deadline);
         let request = served.request(Method::PATCH, &location).header("content-range", "3-3").body("l");
@@ -83,9 +83,9 @@ async fn a_new_request_takes_over() {
 }
 
 #[tokio::test]
-async fn other_content_is_refused_and_leaves_nothing() {
+async fn digest_mismatch_is_rejected_and_leaves_nothing() {
     let served = Served::start(Settings::default()).await;
-    let digest = Digest::of(b"promised");
+    let digest = Digest::of(b"digest mismatch");
     let location = served.upload("app").await;
     let answer =
         served.request(Method::PUT, &format!("{location}?digest={digest}")).body("other").send().await.unwrap();
@@ -99,7 +99,7 @@ async fn other_content_is_refused_and_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn wrong_ranges_and_given_up_uploads() {
+async fn invalid_ranges_and_cancelled_uploads() {
     let served = Served::start(Settings::default()).await;
     let location = served.upload("app").await;
     for (range, status, code) in [("5-1", 400, "BLOB_UPLOAD_INVALID"), ("0-9", 400, "SIZE_INVALID")] {
@@ -115,7 +115,7 @@ async fn wrong_ranges_and_given_up_uploads() {
 }
 
 #[tokio::test]
-async fn images_of_the_host_are_no_part_of_the_registry() {
+async fn host_images_are_not_part_of_the_registry() {
     let served = Served::start(Settings::default()).await;
     let digest = served.store.put_blob(b"private").unwrap();
     assert_eq!(served.get(&format!("/v2/app/blobs/{digest}")).await.status(), 404);
@@ -124,7 +124,7 @@ async fn images_of_the_host_are_no_part_of_the_registry() {
 }
 
 #[tokio::test]
-async fn pushed_blobs_are_released_in_time() {
+async fn pushed_blobs_are_eventually_unpinned() {
     let served = Served::start(Settings::default()).await;
     let alone = served.put_blob("app", "without a manifest").await;
     let (manifest, _) = served.put_image("app", "1", "a layer").await;
@@ -143,7 +143,7 @@ async fn pushed_blobs_are_released_in_time() {
     assert_eq!(is_here(&served).await, (false, false));
 }
 
-/// Zeros in 1 GiB: nothing of it is in memory at once.
+/// Uploads 1 GiB of zeros without holding it all in memory.
 #[tokio::test]
 async fn a_large_layer_in_chunks_with_an_interruption() {
     const PIECE: usize = 1 << 20;
@@ -162,7 +162,7 @@ async fn a_large_layer_in_chunks_with_an_interruption() {
     let broken = futures::stream::iter((0..100).map(move |_| Ok(piece.clone())));
     let broken = broken.chain(futures::stream::iter([Err(std::io::Error::other("the cable was pulled"))]));
     assert!(served.request(Method::PATCH, &location).body(Body::wrap_stream(broken)).send().await.is_err());
-    // The registry may still write what came.
+    // The registry may still be writing the received data.
     let deadline = Instant::now() + PATIENCE;
     let answer = loop {
         let start = bytes(&served, &location).await;
@@ -191,7 +191,7 @@ async fn a_large_layer_in_chunks_with_an_interruption() {
     assert!(peak.parse::<u64>().unwrap() < 500_000, "{peak} KiB");
 }
 
-/// A small file system of its own, unmounted when dropped.
+/// A small dedicated file system, unmounted on drop.
 struct SmallDisk(TempDir);
 
 impl SmallDisk {
@@ -210,13 +210,13 @@ impl Drop for SmallDisk {
 }
 
 #[tokio::test]
-async fn a_full_disk_is_told_and_heals() {
+async fn full_disk_is_reported_and_recoverable() {
     let disk = SmallDisk::new("size=16m");
     let root = Arc::new(tempfile::tempdir_in(disk.0.path()).unwrap());
     let served = Served::start_in(root, Arc::default(), Settings::default()).await;
     let location = served.upload("app").await;
     let body = Bytes::from(vec![7; 20 << 20]);
-    // The client may still send when the answer comes.
+    // The client may still be sending when the response arrives.
     let answer = served.request(Method::PATCH, &location).body(body).send().await;
     if let Ok(answer) = answer {
         let (status, _, reason) = refusal(answer).await;

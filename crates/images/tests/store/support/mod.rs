@@ -1,4 +1,4 @@
-//! What the image tests are made of: small images, archives of them, and a registry that misbehaves as told.
+//! Test fixtures: small images, image archives, and a registry with scriptable faults.
 #![allow(clippy::unwrap_used, reason = "a panic is how a test fails, in its helpers too")]
 
 use std::collections::BTreeMap;
@@ -33,7 +33,7 @@ pub fn archive(files: &[(&str, &[u8])]) -> Vec<u8> {
     builder.into_inner().unwrap()
 }
 
-/// Bytes that do not compress, the same for the same seed.
+/// Deterministic incompressible bytes.
 pub fn noise(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1;
     (0..length)
@@ -70,11 +70,11 @@ pub fn xz(content: &[u8]) -> Vec<u8> {
 
 type Compress = fn(&[u8]) -> Vec<u8>;
 
-/// Every form in which archives come, by its name.
+/// All supported compression formats, by name.
 pub const FORMS: [(&str, Compress); 5] =
     [("plain", <[u8]>::to_vec), ("gzip", gzip), ("bzip2", bzip2), ("xz", xz), ("Zstandard", zstandard)];
 
-/// An image in all its parts.
+/// The blobs of a test image.
 pub struct TestImage {
     pub config: Vec<u8>,
     pub layers: Vec<Vec<u8>>,
@@ -85,7 +85,7 @@ pub fn architecture() -> &'static str {
     if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" }
 }
 
-/// An image of layers as they are transferred, with the archives that they decompress to.
+/// Builds an image from pairs of compressed and uncompressed layers.
 pub fn image(label: &str, layers: &[(Vec<u8>, &[u8])]) -> TestImage {
     let diff_ids: Vec<_> = layers.iter().map(|(_, plain)| Digest::of(plain)).collect();
     let config = json!({
@@ -152,12 +152,12 @@ pub fn docker_archive(image: &TestImage, tags: &[&str]) -> Vec<u8> {
     archive(&files)
 }
 
-/// A store in a directory of its own, that gives up quickly.
+/// A store with short timeouts.
 pub fn store(root: &Path) -> ImageStore {
     ImageStore::open(root, quick()).unwrap()
 }
 
-/// Where the files of a layer are.
+/// The directory that holds a layer's files.
 pub fn files_of(store: &ImageStore, image: &Image, number: usize) -> PathBuf {
     store.mount_layers(&image.layers).unwrap();
     image.layers[number].clone()
@@ -167,7 +167,7 @@ pub fn quick() -> RegistryConfig {
     RegistryConfig { first_pause: Duration::from_millis(5), ..RegistryConfig::default() }
 }
 
-/// How many files lie in a directory and below.
+/// Counts the files under a directory, recursively.
 pub fn files_below(root: &Path) -> usize {
     let Ok(entries) = std::fs::read_dir(root) else { return 0 };
     entries
@@ -176,7 +176,7 @@ pub fn files_below(root: &Path) -> usize {
         .sum()
 }
 
-/// A request as the misbehaving registry sees it. Header names are lower-case.
+/// A request received by the fake registry. Header names are lowercase.
 #[derive(Debug, Clone)]
 pub struct Request {
     pub method: String,
@@ -184,17 +184,17 @@ pub struct Request {
     pub headers: BTreeMap<String, String>,
 }
 
-/// Its answer.
+/// A response from the fake registry.
 #[derive(Default)]
 pub struct Answer {
     pub status: u16,
     pub headers: Vec<(String, String)>,
     pub body: Vec<u8>,
-    /// The connection is cut after so many bytes of the body.
+    /// Close the connection after this many body bytes.
     pub cut_after: Option<usize>,
 }
 
-/// An HTTP server on a loopback port that answers by a function and remembers what it was asked. It ends when dropped.
+/// An HTTP server on a loopback port that responds through a callback and records all requests. It stops on drop.
 pub struct FakeRegistry {
     pub address: SocketAddr,
     pub requests: Arc<Mutex<Vec<Request>>>,
@@ -207,7 +207,7 @@ impl FakeRegistry {
         Self::start_with(None, answer)
     }
 
-    /// The same over TLS.
+    /// Like `start`, with TLS.
     pub fn start_tls(
         config: Arc<rustls::ServerConfig>,
         answer: impl Fn(&Request) -> Answer + Send + Sync + 'static,
@@ -245,7 +245,7 @@ impl FakeRegistry {
         Self { address, requests, stopping, thread: Some(thread) }
     }
 
-    /// A registry of these contents: manifests under their digests and the tag `latest` for the first.
+    /// A handler that serves these blobs and manifests by digest, and the first manifest as `latest`.
     pub fn of(manifests: Vec<(String, Vec<u8>)>, blobs: Vec<Vec<u8>>) -> impl Fn(&Request) -> Answer + Send + Sync {
         move |request| {
             let last = request.path.rsplit('/').next().unwrap_or("");
@@ -291,7 +291,7 @@ fn serve(stream: impl Read + Write, seen: &Mutex<Vec<Request>>, answer: &(dyn Fn
     let mut reader = BufReader::new(stream);
     loop {
         let mut line = String::new();
-        // A client that speaks TLS to this plain server sends no line of text.
+        // A TLS client connecting to this plain server does not send a valid request line.
         if !matches!(reader.read_line(&mut line), Ok(length) if length > 0) {
             return;
         }
@@ -317,7 +317,7 @@ fn serve(stream: impl Read + Write, seen: &Mutex<Vec<Request>>, answer: &(dyn Fn
         let writer = reader.get_mut();
         let body = if request.method == "HEAD" { &[][..] } else { &answer.body };
         let cut = answer.cut_after.filter(|&cut| cut < body.len());
-        // The client may be gone; then there is nobody to tell.
+        // Ignore write errors, because the client may have disconnected.
         let sent =
             writer.write_all(head.as_bytes()).and_then(|()| writer.write_all(&body[..cut.unwrap_or(body.len())]));
         if sent.is_err() || cut.is_some() {
@@ -326,7 +326,7 @@ fn serve(stream: impl Read + Write, seen: &Mutex<Vec<Request>>, answer: &(dyn Fn
     }
 }
 
-/// Reads all of a file as text.
+/// Reads a file into a string.
 pub fn text(path: &Path) -> String {
     let mut content = String::new();
     std::fs::File::open(path).unwrap().read_to_string(&mut content).unwrap();
