@@ -1,10 +1,10 @@
-//! What containers cost, by the Docker API of one daemon or of several:
-//! `container_benchmark [--one-at-a-time] ROUNDS NAME=SOCKET...`.
+//! Benchmarks container operations through the Docker API of one or more daemons: `container_benchmark
+//! [--one-at-a-time] ROUNDS NAME=SOCKET...`.
 //!
-//! Each daemon must have the image `busybox:bench`. Round by round, and within a round one daemon after the other, so that all
-//! share what else the machine does. A line for each figure: its row, the daemon, milliseconds.
+//! Each daemon must have the image `busybox:bench`. The daemons take turns within each round, so that background load
+//! affects them equally. Prints one line per measurement: row, daemon and milliseconds.
 
-#![allow(clippy::expect_used, clippy::print_stdout, reason = "a benchmark that cannot go on says why and ends")]
+#![allow(clippy::expect_used, clippy::print_stdout, reason = "a benchmark may panic on any failure")]
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::net::UnixStream;
@@ -12,40 +12,40 @@ use std::time::Instant;
 
 use serde_json::{Value, json};
 
-/// How many containers are started at once.
+/// Number of containers started at once.
 const AT_ONCE: usize = 50;
-/// How many requests a daemon gets at once meanwhile.
+/// Number of concurrent requests per daemon.
 const CLIENTS: usize = 50;
 
-/// What stays until it is asked to end.
+/// A command that idles until SIGTERM.
 const IDLE: [&str; 3] = ["sh", "-c", "trap 'exit 0' TERM; sleep 100000 & wait"];
 
-/// A kept connection to a daemon.
+/// A keep-alive connection to a daemon.
 struct Connection {
     stream: BufReader<UnixStream>,
 }
 
 impl Connection {
     fn open(socket: &str) -> Self {
-        let stream = UnixStream::connect(socket).expect("the daemon listens");
+        let stream = UnixStream::connect(socket).expect("the daemon is listening");
         Self { stream: BufReader::new(stream) }
     }
 
-    /// One request, and its answer's status and body.
+    /// Sends a request and returns the response status and body.
     fn ask(&mut self, method: &str, path: &str, body: &Value) -> (u16, Vec<u8>) {
         let text = if body.is_null() { String::new() } else { body.to_string() };
         let head = format!(
             "{method} {path} HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\nContent-Length: {}\r\n\r\n{text}",
             text.len()
         );
-        self.stream.get_mut().write_all(head.as_bytes()).expect("the daemon takes a request");
+        self.stream.get_mut().write_all(head.as_bytes()).expect("the daemon accepts the request");
         let mut line = String::new();
-        self.stream.read_line(&mut line).expect("the daemon answers");
+        self.stream.read_line(&mut line).expect("the daemon responds");
         let status = line.split(' ').nth(1).and_then(|status| status.parse().ok()).expect("an HTTP status");
         let (mut length, mut chunked) = (0, false);
         loop {
             line.clear();
-            self.stream.read_line(&mut line).expect("the daemon answers");
+            self.stream.read_line(&mut line).expect("the daemon responds");
             let lower = line.trim().to_lowercase();
             match lower.split_once(": ") {
                 Some(("content-length", value)) => length = value.parse().expect("a length"),
@@ -59,14 +59,14 @@ impl Connection {
             if chunked {
                 line.clear();
                 self.stream.read_line(&mut line).expect("a chunk");
-                length = usize::from_str_radix(line.trim(), 16).expect("a chunk's length");
+                length = usize::from_str_radix(line.trim(), 16).expect("a chunk length");
             }
             let start = body.len();
             body.resize(start + length, 0);
             self.stream.read_exact(body.get_mut(start..).unwrap_or_default()).expect("the whole body");
             if chunked {
                 line.clear();
-                self.stream.read_line(&mut line).expect("a chunk's end");
+                self.stream.read_line(&mut line).expect("the end of a chunk");
             }
             if !chunked || length == 0 {
                 return (status, body);
@@ -95,7 +95,7 @@ impl Connection {
     }
 }
 
-/// A daemon that is measured.
+/// A daemon under test.
 struct Daemon {
     name: String,
     socket: String,
@@ -109,7 +109,7 @@ impl Daemon {
     fn round(&self) {
         let mut daemon = Connection::open(&self.socket);
         for (network, row) in [("bridge", ""), ("none", "_alone")] {
-            // All of a short life.
+            // The full lifecycle of a short-lived container.
             let began = Instant::now();
             let id = daemon.create(network, &["true"]);
             daemon.act(&id, "start");
@@ -128,15 +128,15 @@ impl Daemon {
                 let path = format!("/containers/{id}/exec");
                 let exec = daemon.must("POST", &path, &json!({"Cmd": ["true"], "AttachStdout": true}));
                 let exec = exec.get("Id").and_then(Value::as_str).expect("an id").to_owned();
-                // A connection of its own: it is given up to the streams, and closed at their end.
-                let mut streams = UnixStream::connect(&self.socket).expect("the daemon listens");
+                // Use a separate connection, because it is hijacked for the streams and closed when they end.
+                let mut streams = UnixStream::connect(&self.socket).expect("the daemon is listening");
                 let body = json!({"Detach": false, "Tty": false}).to_string();
                 let head = format!(
                     "POST /exec/{exec}/start HTTP/1.1\r\nHost: docker\r\nContent-Type: application/json\r\n\
                      Connection: Upgrade\r\nUpgrade: tcp\r\nContent-Length: {}\r\n\r\n{body}",
                     body.len()
                 );
-                streams.write_all(head.as_bytes()).expect("the daemon takes a request");
+                streams.write_all(head.as_bytes()).expect("the daemon accepts the request");
                 streams.read_to_end(&mut Vec::new()).expect("the end of the streams");
                 self.told("api_exec", began);
                 let began = Instant::now();
@@ -151,7 +151,7 @@ impl Daemon {
         }
     }
 
-    /// Many are started and removed at once.
+    /// Starts and removes many containers concurrently.
     fn crowd(&self) {
         let mut daemon = Connection::open(&self.socket);
         let ids: Vec<String> = (0..AT_ONCE).map(|_| daemon.create("bridge", &IDLE)).collect();

@@ -1,4 +1,4 @@
-//! The cluster, as the API needs it.
+//! The API's interface to the cluster.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,75 +15,70 @@ use tokio::sync::broadcast;
 use crate::encode::event::Message;
 use crate::error::ApiError;
 
-/// What this host is in its cluster.
+/// This host's role in its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Part {
-    /// There is no cluster.
+    /// The host is not in a cluster.
     None,
-    /// It runs what it is told.
+    /// The host only runs tasks.
     Worker,
-    /// It decides with others: Docker's word for it is manager.
+    /// The host takes part in consensus. Docker calls this a manager.
     Controller,
 }
 
-/// A network between hosts.
+/// An overlay network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ClusterNetwork {
-    /// Its full name.
+    /// The full name.
     pub name: String,
     /// The VXLAN network identifier.
     pub vni: u32,
     /// IPv4 first.
     pub subnets: Vec<IpNet>,
-    /// No way leads out of it.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
-    /// What hosts send each other on it is encrypted.
+    /// Whether traffic between hosts is encrypted.
     pub encrypted: bool,
-    /// Containers that belong to no stack may be on it.
+    /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// In bytes; `None`: what fits between the hosts.
+    /// In bytes. `None` derives it from the MTU between the hosts.
     pub mtu: Option<u32>,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// The hosts on it: each with its name and where it is between hosts.
+    /// The attached hosts, each with its name and underlay address.
     pub peers: Vec<(String, String)>,
 }
 
-/// A network between hosts that is to be made.
+/// An overlay network to create.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NewClusterNetwork {
-    /// Its name.
     pub name: String,
-    /// At most one of each family.
+    /// At most one per address family.
     pub subnets: Vec<IpNet>,
-    /// Whether it has IPv6.
+    /// Whether IPv6 is enabled.
     pub ipv6: bool,
-    /// No way leads out of it.
+    /// Whether the network has no external connectivity.
     pub internal: bool,
-    /// Whether what hosts send each other on it is encrypted; `None`: as the cluster has it.
+    /// Whether traffic between hosts is encrypted. `None` uses the cluster's default.
     pub encrypted: Option<bool>,
-    /// Containers that belong to no stack may be on it.
+    /// Whether standalone containers may attach.
     pub attachable: bool,
-    /// In bytes; `None`: what fits between the hosts.
+    /// In bytes. `None` derives it from the MTU between the hosts.
     pub mtu: Option<u32>,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// Why the cluster did not do what was asked of it. The texts are for people.
+/// Why a cluster request failed. The messages are user-facing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ClusterError {
-    /// There is no such network.
     #[error("{0}")]
     NotFound(String),
-    /// It cannot be as it is asked for.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// It cannot be beside what there is.
+    /// The request conflicts with existing state.
     #[error("{0}")]
     Conflict(String),
-    /// It could not be asked.
-    #[error("the cluster could not be asked: {0}")]
+    #[error("could not reach the cluster: {0}")]
     Unreachable(String),
 }
 
@@ -98,7 +93,7 @@ pub trait Cluster: fmt::Debug + Send + Sync {
     /// The Swarm routes, without a version prefix.
     fn routes(&self) -> Router;
 
-    /// The field `Swarm` of `/info`. `None`: the host is in no cluster.
+    /// The field `Swarm` of `/info`. `None`: the host is not in a cluster.
     fn info(&self) -> BoxFuture<'_, Option<Value>>;
 
     /// The events of the scope `swarm` since a time in nanoseconds.
@@ -125,7 +120,7 @@ pub trait Cluster: fmt::Debug + Send + Sync {
 pub struct NoCluster;
 
 fn not_a_member() -> BoxFuture<'static, Result<(), ClusterError>> {
-    std::future::ready(Err(ClusterError::NotFound("this host is in no cluster".to_owned()))).boxed()
+    std::future::ready(Err(ClusterError::NotFound("this host is not in a cluster".to_owned()))).boxed()
 }
 
 impl Cluster for NoCluster {

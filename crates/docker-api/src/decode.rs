@@ -1,4 +1,4 @@
-//! Pure. Query parameters by Docker's rules. Unknown names are ignored, as in Docker.
+//! Pure. Parses query parameters by Docker's rules. Unknown names are ignored, as in Docker.
 
 pub mod build;
 pub mod create;
@@ -13,66 +13,43 @@ use std::time::Duration;
 use jiff::tz::TimeZone;
 use serde::Deserialize;
 
-/// Why a query cannot be understood.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The address of the request.
-    #[error("the address of the request cannot be understood: {problem}")]
-    Address {
-        /// The problem, for people.
-        problem: String,
-    },
-    /// The size of a terminal, in Docker's words.
+    #[error("invalid request URL: {problem}")]
+    Address { problem: String },
+    /// An invalid terminal size, with Docker's wording.
     #[error("invalid resize {side} {value:?}: {}", if value.trim_start_matches('-').parse::<u64>().is_ok() { "value out of range" } else { "invalid syntax" })]
     Size {
         /// `height` or `width`.
         side: &'static str,
-        /// What was given, at most 80 characters of it.
+        /// The input, truncated to 80 characters.
         value: String,
     },
-    /// A parameter's value.
+    /// An invalid parameter value.
     #[error("invalid value `{value}` for parameter `{name}`: expected {expected}")]
     Parameter {
-        /// Its name.
         name: &'static str,
-        /// What was given, at most 80 characters of it.
+        /// The input, truncated to 80 characters.
         value: String,
-        /// What it should be.
+        /// Description of the valid values.
         expected: &'static str,
     },
-    /// No signal has this name or number.
     #[error("Invalid signal: {value}")]
     Signal {
-        /// What was given, at most 80 characters of it.
+        /// The input, truncated to 80 characters.
         value: String,
     },
-    /// A parameter that there must be.
     #[error("bad parameter: {name} cannot be empty")]
-    Missing {
-        /// Its name.
-        name: &'static str,
-    },
-    /// A filter that there is not.
+    Missing { name: &'static str },
     #[error("invalid filter '{name}'")]
-    Filter {
-        /// Its name.
-        name: String,
-    },
-    /// A value that a filter cannot have.
+    Filter { name: String },
     #[error("invalid filter '{name}={value}'")]
-    FilterValue {
-        /// Its name.
-        name: &'static str,
-        /// The value.
-        value: String,
-    },
-    /// A name that no container can have.
+    FilterValue { name: &'static str, value: String },
     #[error("Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed")]
     ContainerName {
-        /// What was given, at most 80 characters of it.
+        /// The input, truncated to 80 characters.
         name: String,
     },
-    /// Neither output nor error was asked for.
     #[error("Bad parameters: you must choose at least one stream")]
     NoStream,
 }
@@ -82,36 +59,36 @@ pub enum DecodeError {
 pub struct Parameters(Vec<(String, String)>);
 
 impl Parameters {
-    /// From the pairs of a query.
+    /// Wraps the key-value pairs of a query.
     pub fn new(pairs: Vec<(String, String)>) -> Self {
         Self(pairs)
     }
 
-    /// The first value of a parameter; `None` also where it is empty.
+    /// The first value of a parameter. `None` if it is missing or empty.
     pub fn text(&self, name: &str) -> Option<&str> {
         self.0.iter().find(|(key, _)| key == name).map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
     }
 
-    /// All values of a parameter that are not empty.
+    /// All non-empty values of a parameter.
     pub fn all(&self, name: &str) -> Vec<String> {
         self.0.iter().filter(|(key, value)| key == name && !value.is_empty()).map(|(_, value)| value.clone()).collect()
     }
 
-    /// Whether something is asked for. Docker takes every word but a few for yes.
+    /// Parses a boolean. Docker treats all but a few words as true.
     pub fn flag(&self, name: &str) -> bool {
         let no = |value: &str| matches!(value.trim().to_ascii_lowercase().as_str(), "" | "0" | "no" | "false" | "none");
         self.text(name).is_some_and(|value| !no(value))
     }
 
-    /// A whole number.
+    /// Parses an integer.
     pub fn number(&self, name: &'static str) -> Result<Option<i64>, DecodeError> {
         let number = |value: &str| {
-            value.parse().map_err(|_| DecodeError::Parameter { name, value: short(value), expected: "a whole number" })
+            value.parse().map_err(|_| DecodeError::Parameter { name, value: short(value), expected: "an integer" })
         };
         self.text(name).map(number).transpose()
     }
 
-    /// A time as seconds since the Unix epoch with up to nine decimals; in nanoseconds. Zero is none.
+    /// Parses Unix seconds with up to nine decimals into nanoseconds. Zero means unset.
     pub fn time(&self, name: &'static str) -> Result<Option<u64>, DecodeError> {
         let wrong = |value: &str| DecodeError::Parameter {
             name,
@@ -126,12 +103,12 @@ impl Parameters {
         }
         let seconds: u64 = seconds.parse().map_err(|_| wrong(value))?;
         let nanoseconds: u64 = format!("{decimals:0<9}").parse().map_err(|_| wrong(value))?;
-        // Times beyond what 64 bits hold are all "never reached".
+        // Saturate, since times beyond 64 bits are never reached anyway.
         let time = seconds.saturating_mul(1_000_000_000).saturating_add(nanoseconds);
         Ok(Some(time).filter(|&time| time > 0))
     }
 
-    /// A moment, in nanoseconds since the Unix epoch: a time (RFC 3339, or seconds with decimals), or a span before now.
+    /// Parses a timestamp (RFC 3339, or seconds with decimals) or a duration before now, into Unix nanoseconds.
     pub fn moment(&self, name: &'static str, now: jiff::Timestamp) -> Result<Option<u64>, DecodeError> {
         let Some(value) = self.text(name) else { return Ok(None) };
         let time = || {
@@ -145,7 +122,7 @@ impl Parameters {
         }
     }
 
-    /// The signal that is named, by its name or number.
+    /// Parses a signal name or number.
     pub fn signal(&self, name: &'static str) -> Result<Option<i32>, DecodeError> {
         let number = |value: &str| {
             stack_oci::linux::signal_number(value).ok_or_else(|| DecodeError::Signal { value: short(value) })
@@ -153,7 +130,7 @@ impl Parameters {
         self.text(name).map(number).transpose()
     }
 
-    /// How long a container may take to end: `t`. Negative is for ever.
+    /// The stop timeout `t`. A negative value waits forever.
     pub fn grace(&self) -> Result<Option<Duration>, DecodeError> {
         let span = |seconds: i64| {
             u64::try_from(seconds).map_or(Duration::from_secs(u64::from(u32::MAX)), |seconds| {
@@ -163,7 +140,7 @@ impl Parameters {
         Ok(self.number("t")?.map(span))
     }
 
-    /// The filters: JSON of lists, or of maps to `true` as old clients send it.
+    /// Parses the filters: a JSON object of lists, or of maps to `true` as sent by old clients.
     pub fn filters(&self) -> Result<Filters, DecodeError> {
         #[derive(Deserialize)]
         #[serde(untagged)]
@@ -189,7 +166,7 @@ fn short(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
-/// What a list is filtered by: each name with its values.
+/// List filters: each name with its values.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Filters(BTreeMap<String, Vec<String>>);
 
@@ -199,12 +176,12 @@ impl Filters {
         self.0.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Their names.
+    /// The filter names.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.0.keys().map(String::as_str)
     }
 
-    /// Whether labels satisfy every value of the filter `label`, and none of `label!`: `key`, or `key=value`.
+    /// Whether the labels match every `label` filter and no `label!` filter. Each is `key` or `key=value`.
     pub fn match_labels<'a>(&self, label: impl Fn(&str) -> Option<&'a str>) -> bool {
         let has = |wanted: &String| match wanted.split_once('=') {
             None => label(wanted).is_some(),
@@ -213,10 +190,8 @@ impl Filters {
         self.values("label").iter().all(has) && !self.values("label!").iter().any(has)
     }
 
-    /// The filter `until`: a date, a time, Unix seconds, or a span before now such as `24h`. Of several the earliest counts.
-    ///
-    /// # Errors
-    /// When it is none of these.
+    /// Parses the `until` filter: a date, a time, Unix seconds, or a duration before now such as `24h`. The earliest of
+    /// several values wins.
     pub fn until_time(&self) -> Result<Option<jiff::Timestamp>, DecodeError> {
         let times = self.values("until").iter().map(|text| {
             timestamp::parse(text, jiff::Timestamp::now(), &TimeZone::system())
@@ -225,33 +200,31 @@ impl Filters {
         Ok(times.collect::<Result<Vec<_>, _>>()?.into_iter().min())
     }
 
-    /// The same in whole seconds since the Unix epoch.
+    /// Like `until_time`, in whole Unix seconds.
     pub fn until(&self) -> Result<Option<i64>, DecodeError> {
         Ok(self.until_time()?.map(jiff::Timestamp::as_second))
     }
 }
 
-/// Which part of a container's log, and how it is written.
+/// Selects part of a container's log and its output format.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogsRequest {
-    /// Standard output is asked for.
     pub output: bool,
-    /// Standard error is asked for.
     pub error: bool,
-    /// Each line starts with its time.
+    /// Prefix each line with its timestamp.
     pub timestamps: bool,
-    /// What the engine is asked.
+    /// The query for the engine.
     pub query: stack_engine::logs::LogQuery,
 }
 
 impl LogsRequest {
-    /// Reads the parameters of `/containers/{id}/logs`.
+    /// Parses the parameters of `/containers/{id}/logs`.
     pub fn decode(parameters: &Parameters) -> Result<Self, DecodeError> {
         let (output, error) = (parameters.flag("stdout"), parameters.flag("stderr"));
         if !output && !error {
             return Err(DecodeError::NoStream);
         }
-        // Docker takes everything that is no number for all.
+        // Docker treats any non-numeric value as "all".
         let tail = parameters.text("tail").and_then(|value| value.parse().ok());
         let query = stack_engine::logs::LogQuery {
             follow: parameters.flag("follow"),
@@ -264,19 +237,19 @@ impl LogsRequest {
     }
 }
 
-/// Until when a container is waited for.
+/// The condition to wait for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WaitCondition {
-    /// It does not run.
+    /// The container is not running.
     NotRunning,
-    /// It ends the next time.
+    /// The container's next exit.
     NextExit,
-    /// It is removed.
+    /// The container is removed.
     Removed,
 }
 
 impl WaitCondition {
-    /// Reads the parameter `condition`.
+    /// Parses the `condition` parameter.
     pub fn decode(parameters: &Parameters) -> Result<Self, DecodeError> {
         match parameters.text("condition") {
             None | Some("not-running") => Ok(Self::NotRunning),
@@ -291,7 +264,7 @@ impl WaitCondition {
     }
 }
 
-/// The signal of `kill`: SIGKILL unless said otherwise.
+/// The signal for `kill`. Defaults to SIGKILL.
 pub fn signal(parameters: &Parameters) -> Result<i32, DecodeError> {
     let value = parameters.text("signal").unwrap_or("KILL");
     stack_oci::linux::signal_number(value).ok_or_else(|| DecodeError::Signal { value: short(value) })
@@ -327,10 +300,7 @@ mod tests {
         let grace = |value| parameters(&[("t", value)]).grace();
         assert_eq!(grace("3"), Ok(Some(Duration::from_secs(3))));
         assert!(grace("-1").unwrap().unwrap() > Duration::from_secs(1 << 30));
-        assert_eq!(
-            grace("ten").unwrap_err().to_string(),
-            "invalid value `ten` for parameter `t`: expected a whole number"
-        );
+        assert_eq!(grace("ten").unwrap_err().to_string(), "invalid value `ten` for parameter `t`: expected an integer");
     }
 
     #[test]
@@ -346,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn logs_want_a_stream() {
+    fn logs_require_a_stream() {
         assert_eq!(LogsRequest::decode(&parameters(&[("follow", "1")])), Err(DecodeError::NoStream));
         let request = LogsRequest::decode(&parameters(&[("stdout", "1"), ("tail", "all")])).unwrap();
         assert_eq!((request.output, request.error, request.query.tail), (true, false, None));

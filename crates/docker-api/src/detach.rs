@@ -1,14 +1,13 @@
 //! Pure. The keys that detach a client from a terminal: `ctrl-p,ctrl-q` by default.
 
-/// Why a text names no keys.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("invalid detach keys provided: `{text}`: expected single characters and ctrl-LETTER, with commas between them")]
+#[error("invalid detach keys provided: `{text}`: expected a comma-separated list of single characters and ctrl-LETTER")]
 pub struct DetachKeysError {
-    /// What was given, at most 80 characters of it.
+    /// The input, truncated to 80 characters.
     pub text: String,
 }
 
-/// The keys, and how many of them have come just now.
+/// A detach key sequence, and how much of it has been matched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DetachKeys {
     keys: Vec<u8>,
@@ -22,7 +21,7 @@ impl Default for DetachKeys {
 }
 
 impl DetachKeys {
-    /// Reads `ctrl-p,ctrl-q` or `a,b`. Empty is the usual keys.
+    /// Parses `ctrl-p,ctrl-q` or `a,b`. An empty string means the default.
     pub fn decode(text: &str) -> Result<Self, DetachKeysError> {
         if text.is_empty() {
             return Ok(Self::default());
@@ -47,8 +46,8 @@ impl DetachKeys {
         Ok(Self { keys, seen: 0 })
     }
 
-    /// What of the input is passed on, and whether the keys have come. A part of the keys is held back until it is clear
-    /// that the rest does not come.
+    /// Returns the input to forward, and whether the sequence is complete. A partial match is held back until it
+    /// completes or fails.
     pub fn pass(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(input.len());
         for &byte in input {
@@ -85,7 +84,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_detach_however_they_come_and_nothing_else_is_lost() {
+    fn detach_keys_match_across_chunks_and_other_input_is_kept() {
         let mut keys = DetachKeys::default();
         assert_eq!(keys.pass(b"ab\x10"), (b"ab".to_vec(), false));
         assert_eq!(keys.pass(b"c"), (b"\x10c".to_vec(), false));

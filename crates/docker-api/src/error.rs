@@ -27,140 +27,91 @@ use crate::decode::image::ImageRequestError;
 use crate::detach::DetachKeysError;
 use crate::version::VersionError;
 
-/// Why a request was refused. The texts are the ones that Docker's clients know.
+/// Why a request was rejected. The messages are the ones that Docker's clients expect.
 #[derive(Debug, thiserror::Error)]
 pub enum ApiError {
-    /// There is no such route.
     #[error("page not found")]
     PageNotFound,
-    /// Docker has it; this daemon has not.
+    /// A Docker feature that this daemon does not implement.
     #[error("{what} is not supported by this daemon yet")]
     NotSupported {
         /// The route, or the route's parameter.
         what: String,
     },
-    /// An image was not built.
     #[error(transparent)]
     Build(#[from] BuildError),
-    /// A route of the cluster.
+    /// A cluster route was called on a host outside a cluster.
     #[error(
         "This node is not a swarm manager. Use \"docker swarm init\" or \"docker swarm join\" to connect this node to swarm and try again."
     )]
     NoManager,
-    /// A change of the cluster, asked of a host that only runs what it is told.
+    /// A cluster route was called on a worker.
     #[error(
         "This node is not a swarm manager. Worker nodes can't be used to view or modify cluster state. Please run this command on a manager node or promote the current node to a manager."
     )]
     WorkerNode,
-    /// The socket is for reads alone.
+    /// The socket is read-only.
     #[error("{what} is not permitted: this socket is read-only")]
     ReadOnly {
         /// The route.
         what: String,
     },
-    /// A request about the cluster.
+    /// A Swarm request failed.
     #[error("{message}")]
     Swarm { status: StatusCode, message: String },
-    /// A network between hosts that is for stacks alone.
+    /// The overlay network is not attachable.
     #[error(
         "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
     )]
-    NotAttachable {
-        /// Its name.
-        name: String,
-    },
-    /// The cluster refused, or could not be asked.
+    NotAttachable { name: String },
+    /// The cluster rejected the request or was unreachable.
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// The version of the path.
     #[error(transparent)]
     Version(#[from] VersionError),
-    /// The parameters of the query.
     #[error(transparent)]
     Decode(#[from] DecodeError),
-    /// No container has this name or id.
     #[error("No such container: {name}")]
-    NoSuchContainer {
-        /// Its name.
-        name: String,
-    },
-    /// Several ids begin so.
+    NoSuchContainer { name: String },
     #[error("multiple IDs found with provided prefix: {prefix}")]
-    AmbiguousContainer {
-        /// The prefix.
-        prefix: String,
-    },
-    /// It must run for that.
+    AmbiguousContainer { prefix: String },
     #[error("container {name} is not running")]
-    NotRunning {
-        /// Its name.
-        name: String,
-    },
-    /// Its log cannot be read.
+    NotRunning { name: String },
     #[error("configured logging driver does not support reading")]
     LogNotReadable,
-    /// What a container has changed could not be read.
-    #[error("the changes of the container could not be read")]
+    #[error("could not read the container's changes")]
     Changes(#[source] std::io::Error),
-    /// No image has this name.
     #[error("No such image: {name}")]
-    NoSuchImage {
-        /// Its name.
-        name: String,
-    },
-    /// An image could not be looked up.
-    #[error("the image could not be looked up")]
+    NoSuchImage { name: String },
+    #[error("could not look up the image")]
     Image(#[source] GetError),
-    /// The images could not be listed.
-    #[error("the images could not be listed")]
+    #[error("could not list the images")]
     Images(#[from] RecordError),
-    /// An image's configuration cannot be understood.
-    #[error("the configuration of image {name} is damaged: remove it and fetch it again")]
-    ImageConfiguration {
-        /// Its name.
-        name: String,
-        /// The cause.
-        source: serde_json::Error,
-    },
-    /// The new name is the old one.
+    #[error("the configuration of image {name} is corrupt: remove it and fetch it again")]
+    ImageConfiguration { name: String, source: serde_json::Error },
     #[error("Renaming a container with the same name as its current name")]
     SameName,
-    /// There is no such link.
     #[error("cannot remove the link {name}: remove the container that has it")]
-    NoSuchLink {
-        /// Its name.
-        name: String,
-    },
-    /// The container could not be paused or let go on.
+    NoSuchLink { name: String },
     #[error(transparent)]
     Pause(#[from] PauseError),
-    /// The container could not be renamed.
     #[error(transparent)]
     Rename(RenameError),
-    /// The container could not be changed.
     #[error(transparent)]
     Change(#[from] ChangeError),
-    /// What is said of an image makes no sense.
     #[error(transparent)]
     ImageRequest(#[from] ImageRequestError),
-    /// It is no name of an image.
     #[error("invalid reference format: {source}")]
-    Reference {
-        /// The text as it was given.
-        text: String,
-        /// The cause.
-        source: ParseReferenceError,
-    },
-    /// An image is in use, or has other names.
+    Reference { text: String, source: ParseReferenceError },
+    /// The image is in use or has other names.
     #[error("{text}")]
     ImageConflict {
-        /// In Docker's words.
+        /// The message in Docker's wording.
         text: String,
     },
-    /// An image could not be pulled.
     #[error(transparent)]
     Pull(#[from] PullError),
-    /// A registry refuses a pull. Clients look for these words: docker-py raises `ImageNotFound`.
+    /// The registry denied a pull. Clients match on this text: docker-py raises `ImageNotFound`.
     #[error("pull access denied for {name}, repository does not exist or may require 'docker login'")]
     PullDenied {
         /// The repository.
@@ -176,183 +127,99 @@ pub enum ApiError {
         /// The registry's response.
         source: Box<PullError>,
     },
-    /// A start of a paused container.
     #[error("cannot start a paused container, try unpause instead")]
     StartPaused,
-    /// A registry could not be searched.
     #[error("{}", search_text(.0))]
     Search(#[source] PullError),
-    /// Images could not be loaded, or one not be imported.
     #[error(transparent)]
     Load(#[from] LoadError),
-    /// Images could not be saved.
-    #[error("the images could not be saved")]
+    #[error("could not save the images")]
     Save(#[source] SaveError),
-    /// An image could not be named.
-    #[error("the image could not be given that name")]
+    #[error("could not tag the image")]
     Tag(#[source] TagError),
-    /// An image could not be removed.
-    #[error("the image could not be removed")]
+    #[error("could not remove the image")]
     ImageRemove(#[source] ImageRemoveError),
-    /// There is no such driver.
     #[error("error looking up {kind} plugin {name}: plugin \"{name}\" not found: only the local driver is built in")]
-    NoSuchDriver {
-        /// Its kind.
-        kind: &'static str,
-        /// Its name.
-        name: String,
-    },
-    /// The container could not be started.
+    NoSuchDriver { kind: &'static str, name: String },
     #[error(transparent)]
     Start(#[from] StartError),
-    /// The container could not be stopped.
     #[error(transparent)]
     Stop(#[from] StopError),
-    /// The container could not be sent a signal.
     #[error(transparent)]
     Kill(#[from] KillError),
-    /// The container could not be removed.
     #[error(transparent)]
     Remove(#[from] RemoveError),
-    /// The container could not be waited for.
     #[error(transparent)]
     Wait(#[from] WaitError),
-    /// The volume could not be looked up.
     #[error(transparent)]
     Volume(#[from] VolumeError),
-    /// A container cannot be made as it is asked for.
     #[error(transparent)]
     Creation(#[from] CreationError),
-    /// A container could not be made.
     #[error(transparent)]
     Create(#[from] CreateError),
-    /// The name is another container's.
     #[error(
         "Conflict. The container name \"/{name}\" is already in use by container \"{other}\". You have to remove (or rename) that container to be able to reuse that name."
     )]
     NameTaken {
-        /// Its name.
         name: String,
-        /// Who has it.
+        /// The container that has the name.
         other: String,
     },
-    /// The body is no such document.
+    /// The request body is invalid.
     #[error("invalid JSON: {problem}")]
-    Body {
-        /// The problem, for people.
-        problem: String,
-    },
+    Body { problem: String },
     /// A WebSocket was expected.
     #[error("no WebSocket: {problem}")]
-    WebSocket {
-        /// The problem, for people.
-        problem: String,
-    },
-    /// It is always there as it is.
+    WebSocket { problem: String },
     #[error("operation is not permitted on predefined {name} network")]
-    PredefinedNetwork {
-        /// Its name.
-        name: String,
-    },
-    /// No settings of that name are kept.
+    PredefinedNetwork { name: String },
     #[error("configuration network {name:?} does not exist")]
-    NoTemplate {
-        /// Its name.
-        name: String,
-    },
-    /// It is settings alone.
-    #[error("configuration network {name} has no containers: make a network of it with --config-from {name}")]
-    TemplateAlone {
-        /// Its name.
-        name: String,
-    },
-    /// It cannot be removed.
+    NoTemplate { name: String },
+    /// Containers cannot join a config-only network.
+    #[error("configuration network {name} cannot have containers: create a network from it with --config-from {name}")]
+    TemplateAlone { name: String },
     #[error("{name} is a pre-defined network and cannot be removed")]
-    NetworkStays {
-        /// Its name.
-        name: String,
-    },
-    /// Containers are on it.
+    NetworkStays { name: String },
     #[error("error while removing network: network {name} has active endpoints ({users})")]
-    NetworkInUse {
-        /// Its name.
-        name: String,
-        /// The users.
-        users: String,
-    },
-    /// Several ids begin so.
+    NetworkInUse { name: String, users: String },
     #[error("network {prefix} is ambiguous ({count} matches found based on ID prefix)")]
-    AmbiguousNetwork {
-        /// The prefix.
-        prefix: String,
-        /// Their number.
-        count: usize,
-    },
-    /// There is no such driver.
+    AmbiguousNetwork { prefix: String, count: usize },
     #[error("plugin \"{name}\" not found")]
-    NoSuchPlugin {
-        /// Its name.
-        name: String,
-    },
-    /// A network could not be made or removed.
+    NoSuchPlugin { name: String },
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// A container could not join a network or leave it.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// No network has this name or id.
     #[error("network {name} not found")]
-    NoSuchNetwork {
-        /// Its name.
-        name: String,
-    },
-    /// The image is for another kind of machine.
+    NoSuchNetwork { name: String },
     #[error(
         "image with reference {image} was found but does not match the specified platform: wanted {wanted}, actual: {actual}"
     )]
-    Platform {
-        /// The image.
-        image: String,
-        /// The wanted.
-        wanted: String,
-        /// What it is for.
-        actual: String,
-    },
-    /// The container cannot be attached to or resized.
+    Platform { image: String, wanted: String, actual: String },
     #[error(transparent)]
     Attach(#[from] AttachError),
-    /// No exec has this id.
     #[error("No such exec instance: {id}")]
-    NoSuchExec {
-        /// Its id.
-        id: String,
-    },
-    /// The exec could not be made or started.
+    NoSuchExec { id: String },
     #[error(transparent)]
     Exec(#[from] ExecError),
-    /// Keys that cannot be.
     #[error(transparent)]
     DetachKeys(#[from] DetachKeysError),
-    /// Nothing could be copied out of a container or into it.
     #[error(transparent)]
     Copy(CopyError),
-    /// No image could be made of a container.
     #[error(transparent)]
     Commit(CommitError),
-    /// Nothing has this path in a container.
     #[error("Could not find the file {path} in container {name}")]
     NoSuchPath {
-        /// Its path.
         path: String,
-        /// Which container, as it was asked for.
+        /// The container, as the client named it.
         name: String,
     },
-    /// Work of this program was cut short.
-    #[error("the work was interrupted: the daemon ends")]
+    /// The daemon is shutting down.
+    #[error("the operation was interrupted: the daemon is shutting down")]
     Interrupted,
 }
 
-/// A name of an image as Docker says it that there is none: with its tag.
+/// Adds the default tag, as Docker does when it reports a missing image.
 fn with_tag(name: String) -> String {
     let last = name.rsplit('/').next().unwrap_or(&name);
     if last.contains([':', '@']) { name } else { format!("{name}:latest") }
@@ -413,7 +280,7 @@ impl From<ImageRemoveError> for ApiError {
 }
 
 impl ApiError {
-    /// Why nothing was copied; containers are called what the client calls them.
+    /// Converts a copy error, using the client's name for the container.
     pub fn copy(error: CopyError, name: &str) -> Self {
         match error {
             CopyError::Missing { .. } => Self::NoSuchContainer { name: name.to_owned() },
@@ -422,7 +289,7 @@ impl ApiError {
         }
     }
 
-    /// Why no image was made of a container.
+    /// Converts a commit error.
     pub fn commit(error: CommitError) -> Self {
         match error {
             CommitError::Missing { id } => Self::NoSuchContainer { name: id.to_string() },
@@ -431,7 +298,7 @@ impl ApiError {
         }
     }
 
-    /// The status of the answer.
+    /// The HTTP status for this error.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::Changes(_) => StatusCode::INTERNAL_SERVER_ERROR,
@@ -542,11 +409,11 @@ impl ApiError {
                 | StartError::MountSource { .. }
                 | StartError::Relabel { source: RelabelError::Refused { .. }, .. }
                 | StartError::Device { .. } => StatusCode::BAD_REQUEST,
-                // A network that was there when the container was made.
+                // The network existed when the container was created.
                 StartError::Network { source: network::AttachError::Network(NetworkError::Missing { .. }), .. } => {
                     StatusCode::NOT_FOUND
                 }
-                // The program is not there or cannot be run.
+                // The program is missing or not executable.
                 StartError::Container { .. } if matches!(error.exit_code(), 126 | 127) => StatusCode::BAD_REQUEST,
                 StartError::Container { .. }
                 | StartError::Variable { .. }
@@ -616,7 +483,7 @@ impl ApiError {
                 | CreateError::Spec { .. }
                 | CreateError::AppArmor { .. }
                 | CreateError::SizeLimit(_) => StatusCode::BAD_REQUEST,
-                // Those of a container are free again when it is removed.
+                // SELinux categories are released when a container is removed.
                 CreateError::Selinux { source: SelinuxError::Exhausted, .. }
                 | CreateError::Exists { .. }
                 | CreateError::NameTaken { .. } => StatusCode::CONFLICT,
@@ -646,7 +513,7 @@ impl ApiError {
         }
     }
 
-    /// The error and its causes in one line: Docker's error body has a message alone.
+    /// The error and its causes on one line, because Docker's error body has only a message.
     pub fn full_text(&self) -> String {
         full_text(self)
     }
@@ -706,7 +573,7 @@ fn stop_status(error: &StopError) -> StatusCode {
     }
 }
 
-/// What Docker says of a registry that does not search.
+/// Docker's message for a failed registry search.
 fn search_text(error: &PullError) -> String {
     let status = match error {
         PullError::NotFound { .. } => Some(404),
@@ -727,7 +594,7 @@ impl IntoResponse for ApiError {
         if status.is_server_error()
             && !matches!(self, Self::NotSupported { .. } | Self::NoManager | Self::WorkerNode | Self::Swarm { .. })
         {
-            tracing::warn!(%status, message, "a request of a Docker client failed");
+            tracing::warn!(%status, message, "a Docker API request failed");
         }
         (status, Json(ErrorResponse { message })).into_response()
     }
@@ -738,14 +605,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_has_the_status_and_all_causes() {
+    fn response_has_the_status_and_all_causes() {
         let id: stack_engine::container::ContainerId = "web".parse().unwrap();
         let running = ApiError::from(RemoveError::Running { name: "web".to_owned() });
         assert_eq!(running.status(), StatusCode::CONFLICT);
         let source = StopError::Hangs { id: id.clone(), seconds: 30 };
         let stop = ApiError::from(RemoveError::Stop { id, source });
         assert_eq!(stop.status(), StatusCode::INTERNAL_SERVER_ERROR);
-        assert!(stop.full_text().contains("could not remove container web: container web has not ended"), "{stop}");
+        assert!(stop.full_text().contains("could not remove container web: container web has not exited"), "{stop}");
         for (name, said) in [("a", "a:latest"), ("r.io:5/a", "r.io:5/a:latest"), ("a@sha256:0", "a@sha256:0")] {
             let missing = ApiError::from(GetError::Select(SelectError::Missing { text: name.to_owned() }));
             assert_eq!(missing.full_text(), format!("No such image: {said}"));

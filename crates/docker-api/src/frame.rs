@@ -1,32 +1,30 @@
-//! Pure. Docker's multiplexed stream: each chunk has a header of eight bytes, with its source in the first and its length in the
-//! last four (big endian).
+//! Pure. Docker's multiplexed stream format. Each chunk has an eight-byte header, with the stream in the first byte and
+//! the big-endian length in the last four.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-/// The bytes before each chunk.
+/// Size of the frame header.
 pub const HEAD: usize = 8;
 
-/// Where a chunk comes from.
+/// The source stream of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Channel {
-    /// Standard output.
     Output,
-    /// Standard error.
     Error,
-    /// The daemon itself: the client shows it as an error and stops.
+    /// A daemon error, which the client displays before it stops.
     Daemon,
 }
 
-/// How output is put on the wire.
+/// The wire format for output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Framing {
-    /// In frames.
+    /// Framed with a stream header.
     Multiplexed,
-    /// As it is: of a container with a terminal, which has one stream only.
+    /// Unframed, for a container with a TTY, which has only one stream.
     Raw,
 }
 
-/// Appends a chunk in as many frames as its length needs.
+/// Appends a chunk, split into as many frames as needed.
 pub fn put(framing: Framing, channel: Channel, parts: &[&[u8]], to: &mut BytesMut) {
     if framing == Framing::Multiplexed {
         let length: usize = parts.iter().map(|part| part.len()).sum();
@@ -49,7 +47,7 @@ pub fn put(framing: Framing, channel: Channel, parts: &[&[u8]], to: &mut BytesMu
     }
 }
 
-/// One chunk on the wire.
+/// Encodes one chunk.
 pub fn frame(framing: Framing, channel: Channel, parts: &[&[u8]]) -> Bytes {
     let mut to = BytesMut::with_capacity(HEAD + parts.iter().map(|part| part.len()).sum::<usize>());
     put(framing, channel, parts, &mut to);
@@ -61,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_frame_says_its_source_and_length() {
+    fn frame_has_its_stream_and_length() {
         let framed = frame(Framing::Multiplexed, Channel::Error, &[b"12 ", b"oh\n"]);
         assert_eq!(&framed[..], b"\x02\0\0\0\0\0\0\x0612 oh\n");
         assert_eq!(&frame(Framing::Multiplexed, Channel::Output, &[])[..], b"\x01\0\0\0\0\0\0\0");

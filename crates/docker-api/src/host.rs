@@ -3,10 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-/// The host as `docker info` shows it. What cannot be read is empty.
+/// The host as `docker info` shows it. Values that cannot be read are empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Host {
-    /// Its name.
     pub name: String,
     /// The kernel's release.
     pub kernel: String,
@@ -14,18 +13,18 @@ pub struct Host {
     pub system: String,
     /// The distribution's version.
     pub system_version: String,
-    /// Processors that this process may use.
+    /// Number of CPUs that this process may use.
     pub processors: usize,
     /// In bytes.
     pub memory_bytes: u64,
-    /// Whether packets are passed on between interfaces.
+    /// Whether IPv4 forwarding is enabled.
     pub ipv4_forwarding: bool,
-    /// Now, RFC 3339.
+    /// The current time (RFC 3339).
     pub time: String,
 }
 
 impl Host {
-    /// Asks the kernel, and reads `/etc/os-release`.
+    /// Reads from the kernel and `/etc/os-release`.
     pub fn read() -> Self {
         let text = |path: &str| fs::read_to_string(Path::new(path)).unwrap_or_default().trim().to_owned();
         let release = text("/etc/os-release");
@@ -42,17 +41,16 @@ impl Host {
     }
 }
 
-/// What a container can be kept to, as lists of the kernel's: `0-3,8`. What cannot be read is empty, and is not checked.
+/// The CPUs and memory nodes available for cpusets, as kernel lists: `0-3,8`. An unreadable list is empty and is not
+/// checked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Online {
-    /// Processors.
     pub processors: String,
-    /// Memory nodes.
     pub memory_nodes: String,
 }
 
 impl Online {
-    /// Asks the kernel.
+    /// Reads the lists from the kernel.
     pub fn read() -> Self {
         let text = |path: &str| fs::read_to_string(Path::new(path)).unwrap_or_default().trim().to_owned();
         Self {
@@ -80,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_of_the_system() {
+    fn system_files_are_parsed() {
         let release = "NAME=x\nVERSION_ID=\"12\"\nPRETTY_NAME='A B'\n";
         assert_eq!(
             (release_field(release, "PRETTY_NAME"), release_field(release, "VERSION_ID")),

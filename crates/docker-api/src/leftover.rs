@@ -1,5 +1,5 @@
-//! Drains the rest of a request body after an early response, such as a refusal. Without that the connection closes while the
-//! client still sends, and the client reports "broken pipe" in place of the reason.
+//! Drains the rest of a request body after an early response, such as an error. Otherwise the connection closes while
+//! the client is still sending, and the client reports "broken pipe" instead of the real reason.
 
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
@@ -9,10 +9,10 @@ use axum::body::{Body, Bytes, HttpBody};
 use http_body_util::BodyExt as _;
 use hyper::body::{Frame, SizeHint};
 
-/// The timeout for the rest of a body.
+/// Timeout for draining a body.
 const LONGEST: Duration = Duration::from_secs(10);
 
-/// The same body. When it is dropped, its unread rest is drained.
+/// Wraps a body so that its unread remainder is drained on drop.
 pub fn taken(body: Body) -> Body {
     if body.is_end_stream() { body } else { Body::new(Taken { body, ended: false }) }
 }
@@ -49,7 +49,7 @@ impl Drop for Taken {
         if self.ended || self.body.is_end_stream() {
             return;
         }
-        // None at the end of the daemon, which closes all connections.
+        // There is no runtime during shutdown, which closes all connections anyway.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         let mut body = std::mem::take(&mut self.body);
         runtime.spawn(tokio::time::timeout(LONGEST, async move { while let Some(Ok(_)) = body.frame().await {} }));

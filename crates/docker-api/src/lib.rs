@@ -40,23 +40,23 @@ pub use crate::listener::{Connection, DockerListener};
 pub use crate::reading::{ReadOnly, read_only};
 pub use crate::routes::Name;
 
-/// What the daemon says about itself.
+/// Information about the daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DaemonInfo {
-    /// Names this host among all; shown as the `ID` of `docker info`.
+    /// Uniquely identifies this host. Shown as the `ID` in `docker info`.
     pub id: String,
-    /// Of the program: `0.1.0`.
+    /// The program version: `0.1.0`.
     pub version: String,
-    /// Of the sources that it was built from; empty when that is not known.
+    /// The source commit. Empty if unknown.
     pub commit: String,
-    /// Where the engine keeps its things, for `docker info`.
+    /// The engine's data directory, for `docker info`.
     pub root: PathBuf,
 }
 
-/// The label of containers that somebody else on this host makes, starts and removes: the tasks of stacks.
+/// The label of stack tasks, whose containers the agent creates, starts and removes.
 const MANAGED: &str = "stack.task";
 
-/// What every handler has.
+/// State shared by all handlers.
 #[derive(Clone)]
 struct Daemon {
     engine: Engine,
@@ -66,7 +66,8 @@ struct Daemon {
     cluster: Arc<dyn Cluster>,
 }
 
-/// The API over an engine, for a local socket that only administrators may open: whoever can speak to it commands the host.
+/// The API for an engine. Serve it only on a local socket restricted to administrators, because any client has full
+/// control of the host.
 pub fn router(engine: Engine, builder: Builder, daemon: DaemonInfo, cluster: Arc<dyn Cluster>) -> Router {
     let server = HeaderValue::from_str(&format!("stack/{} (linux)", daemon.version))
         .unwrap_or_else(|_| HeaderValue::from_static("stack (linux)"));
@@ -112,7 +113,7 @@ fn is_grpc(request: &Request) -> bool {
         && request.extensions().get::<reading::ReadOnly>().is_none()
 }
 
-/// Takes the version off the path, then routes.
+/// Strips the version from the path, then routes the request.
 async fn answer(routes: Router, mut request: Request) -> Response {
     let (version, path) = match version::negotiate(request.uri().path()) {
         Ok(negotiated) => negotiated,
@@ -121,7 +122,7 @@ async fn answer(routes: Router, mut request: Request) -> Response {
     let rest = request.uri().query().map_or_else(|| path.to_owned(), |query| format!("{path}?{query}"));
     match rest.parse::<Uri>() {
         Ok(uri) => *request.uri_mut() = uri,
-        // It was part of a valid address, so nothing else can be wrong than a path that is none.
+        // The path came from a valid URI, so this fails only if the remainder is not a path.
         Err(_) => return ApiError::PageNotFound.into_response(),
     }
     request.extensions_mut().insert(version);

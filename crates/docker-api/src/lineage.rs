@@ -1,4 +1,4 @@
-//! Pure. Which image was made from which. Nothing records that: an image begins with the layers and the history of its ancestors.
+//! Pure. Infers image ancestry, which is not recorded: an image starts with the layers and history of its ancestors.
 
 use stack_engine::image::{Image, Origin};
 
@@ -6,7 +6,7 @@ fn history_length(image: &Image) -> usize {
     image.config.history().iter().flatten().count()
 }
 
-/// Whether `image` is `ancestor`, or was made from it.
+/// Whether `image` is `ancestor` or derived from it.
 pub fn descends_from(image: &Image, ancestor: &Image) -> bool {
     let [steps, earlier] = [image, ancestor].map(|image| image.config.history().as_deref().unwrap_or_default());
     image.id == ancestor.id

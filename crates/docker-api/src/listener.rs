@@ -1,5 +1,5 @@
-//! Connections of the local socket. It accepts unescaped `"`, `<` and `>` in addresses, such as
-//! `/containers/json?filters={"name":["web"]}`, because Docker does and scripts use it.
+//! Listener for the local socket. It accepts unescaped `"`, `<` and `>` in URLs, such as
+//! `/containers/json?filters={"name":["web"]}`, because Docker does and scripts rely on it.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use tokio::net::{UnixListener, UnixStream};
 pub struct DockerListener(UnixListener);
 
 impl DockerListener {
-    /// On a socket that is bound.
+    /// Wraps a bound socket.
     #[must_use]
     pub fn new(listener: UnixListener) -> Self {
         Self(listener)
@@ -36,25 +36,24 @@ impl Listener for DockerListener {
     }
 }
 
-/// One connection.
 #[derive(Debug)]
 pub struct Connection {
     stream: UnixStream,
-    /// `None`: what comes is no head of a request any more, and stays as it is.
+    /// `None` once the input is no longer request heads, after which it passes through unchanged.
     heads: Option<Heads>,
-    /// What was read and not handed over yet.
+    /// Data that was read but not yet returned.
     ready: Vec<u8>,
     taken: usize,
 }
 
 impl Connection {
-    /// What was read and not handed over, and the connection itself.
+    /// Returns the buffered data and the underlying connection.
     pub(crate) fn into_parts(mut self) -> (Vec<u8>, UnixStream) {
         (self.ready.split_off(self.taken), self.stream)
     }
 }
 
-/// The bytes of one read.
+/// Read buffer size.
 const READ: usize = 8 << 10;
 
 impl AsyncRead for Connection {
@@ -108,23 +107,23 @@ impl AsyncWrite for Connection {
     }
 }
 
-/// Pure. Where in the heads of a connection's requests the next byte is.
+/// Pure. Tracks the parser position within a connection's request heads.
 #[derive(Debug, Default)]
 struct Heads {
-    /// Lines of this head that have ended.
+    /// Number of complete lines in the current head.
     lines: usize,
-    /// The beginning of the line that is under way, in small letters.
+    /// The start of the current line, lowercased.
     line: Vec<u8>,
-    /// After this head comes something else than another one.
+    /// Whether something other than another head follows this one.
     is_last: bool,
 }
 
-/// Of a line so much is looked at.
+/// Number of bytes inspected per line.
 const LOOKED_AT: usize = 40;
 
 impl Heads {
-    /// Hands bytes on, with the signs of request lines written as addresses must have them. True where no other head follows:
-    /// a body could hold anything.
+    /// Copies bytes, percent-encoding the special characters in request lines. Returns true once no further head
+    /// follows, since a body may contain anything.
     fn pass(&mut self, bytes: &[u8], to: &mut Vec<u8>) -> bool {
         for (index, &byte) in bytes.iter().enumerate() {
             match byte {
@@ -147,7 +146,7 @@ impl Heads {
                 self.lines = 0;
                 continue;
             }
-            // An empty line before a request means nothing.
+            // Ignore empty lines before a request.
             self.lines += usize::from(!self.line.is_empty());
             self.is_last |= self.brings_more();
             self.line.clear();
@@ -157,7 +156,7 @@ impl Heads {
 
     fn brings_more(&self) -> bool {
         let length = self.line.strip_prefix(b"content-length:").map(|value| value.trim_ascii() != b"0");
-        // Binary frames follow the preface of HTTP/2.
+        // Binary frames follow the HTTP/2 preface.
         let is_http2 = self.line == b"pri * http/2.0";
         is_http2
             || length.unwrap_or(false)
@@ -185,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn signs_are_written_as_addresses_have_them_and_bodies_stay() {
+    fn request_lines_are_escaped_and_bodies_are_unchanged() {
         let get = "GET /x?f={\"a\":[\"b\"]} HTTP/1.1\r\nHost: \"d\"\r\nContent-Length: 0\r\n\r\n";
         let written = "GET /x?f={%22a%22:[%22b%22]} HTTP/1.1\r\nHost: \"d\"\r\nContent-Length: 0\r\n\r\n";
         let post = "POST /x?a=<b> HTTP/1.1\r\ncontent-length: 9\r\n\r\n\"GET \"\r\n\"";
@@ -196,14 +195,14 @@ mod tests {
     }
 
     #[test]
-    fn frames_of_http2_stay() {
+    fn http2_frames_are_unchanged() {
         let text = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\"<>";
         assert_eq!(passed(text, 5), text);
     }
 
     proptest! {
         #[test]
-        fn what_has_no_such_sign_stays(text in "[A-Za-z:\r\n 0-9]{0,200}", at in 1usize..20) {
+        fn input_without_special_characters_is_unchanged(text in "[A-Za-z:\r\n 0-9]{0,200}", at in 1usize..20) {
             prop_assert_eq!(passed(&text, at), text);
         }
     }

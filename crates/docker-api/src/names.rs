@@ -1,4 +1,4 @@
-//! Pure. Valid container names, and generated ones.
+//! Pure. Validates and generates container names.
 
 const FIRST: [&str; 48] = [
     "able", "brave", "bright", "brisk", "calm", "clever", "cosy", "crisp", "daring", "deft", "eager", "early", "fair",
@@ -13,14 +13,14 @@ const SECOND: [&str; 48] = [
     "pebble", "pine", "plover", "prairie", "raven", "reef", "river", "spruce", "summit", "tundra", "walnut", "willow",
 ];
 
-/// A name made of two words, from a random number. With `more` it has a digit behind it, for when the plain ones are taken.
+/// Generates a two-word name from a random number. `more` appends a digit, for when the plain names are taken.
 pub fn drawn(random: u64, more: bool) -> String {
     let pick = |words: &[&'static str; 48], shift: u32| words[usize::try_from((random >> shift) % 48).unwrap_or(0)];
     let digit = if more { format!("{}", (random >> 40) % 1000) } else { String::new() };
     format!("{}_{}{digit}", pick(&FIRST, 0), pick(&SECOND, 20))
 }
 
-/// Whether a container can have this name, by Docker's rule.
+/// Whether a container name is valid by Docker's rules.
 pub fn is_valid(name: &str) -> bool {
     let mut characters = name.chars();
     characters.next().is_some_and(|first| first.is_ascii_alphanumeric())
@@ -33,14 +33,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drawn_names_are_valid_and_differ() {
+    fn generated_names_are_valid_and_differ() {
         let names: std::collections::BTreeSet<String> =
             (0..200).map(|step: u64| drawn(step.wrapping_mul(0x9e37_79b9_7f4a_7c15), step > 100)).collect();
         assert!(names.len() > 150 && names.iter().all(|name| is_valid(name)), "{names:?}");
     }
 
     #[test]
-    fn what_a_name_can_be() {
+    fn name_validation() {
         for (name, expected) in
             [("web", true), ("a1.b-c_d", true), ("x", false), ("", false), ("-a", false), ("a b", false), ("ä1", false)]
         {

@@ -1,4 +1,4 @@
-//! The API for programs that only look: a dashboard or a proxy in a container.
+//! The read-only API, for programs such as a dashboard or proxy in a container.
 
 use axum::Router;
 use axum::extract::Request;
@@ -9,16 +9,16 @@ use tower::ServiceExt as _;
 use crate::error::ApiError;
 use crate::version::negotiate;
 
-/// The request came by a socket for reads alone: secrets of the cluster are left out of the answer.
+/// Marks a request from a read-only socket. Cluster secrets are omitted from the response.
 #[derive(Debug, Clone, Copy)]
 pub struct ReadOnly;
 
-/// Whether a request changes nothing, and tells no file of a container. `path` may begin with a version.
+/// Whether a request changes nothing and exposes no container files. `path` may start with a version.
 fn is_read(method: &Method, path: &str) -> bool {
-    // The API itself refuses a version that it does not have.
+    // The API itself rejects unsupported versions.
     let Ok((_, path)) = negotiate(path) else { return true };
     let parts: Vec<&str> = path.split('/').collect();
-    // A list of permitted routes: a new route, or another spelling of a path, is refused.
+    // Use an allowlist, so that new routes and alternative spellings of a path are rejected.
     let is_listed = matches!(
         parts.as_slice(),
         ["", "_ping" | "version" | "info" | "events" | "swarm"]
@@ -33,7 +33,7 @@ fn is_read(method: &Method, path: &str) -> bool {
     (method == Method::GET || method == Method::HEAD) && is_listed
 }
 
-/// The same API without changes.
+/// Restricts an API router to reads.
 pub fn read_only(api: Router) -> Router {
     Router::new().fallback(move |mut request: Request| {
         let api = api.clone();

@@ -13,8 +13,8 @@ use crate::encode::text::{familiar, identifier};
 use crate::error::ApiError;
 use crate::lineage::descends_from;
 
-/// The container with this id, this name, or whose id begins so, in this order, as Docker looks for it. `all`: those that there
-/// are, or as many of them as the text may mean.
+/// Finds a container by id, then name, then id prefix, as Docker does. `all` must contain at least every container that
+/// could match.
 pub fn container(all: &[Container], text: &str) -> Result<Container, ApiError> {
     let plain = text.strip_prefix('/').unwrap_or(text);
     let is_whole = |container: &&Container| container.id.as_str() == text || container.name == plain;
@@ -30,10 +30,10 @@ pub fn container(all: &[Container], text: &str) -> Result<Container, ApiError> {
     }
 }
 
-/// A container's state in Docker's words.
+/// A container's state, using Docker's names.
 pub fn status(container: &Container) -> &'static str {
     match container.state {
-        // Until its program runs it is what it was before.
+        // A starting container keeps its previous state until its process runs.
         ContainerState::Created | ContainerState::Starting => "created",
         ContainerState::Running { .. } if container.paused => "paused",
         ContainerState::Running { .. } => "running",
@@ -44,20 +44,20 @@ pub fn status(container: &Container) -> &'static str {
     }
 }
 
-/// What `/containers/json` was asked for.
+/// The parameters of `/containers/json`.
 pub struct ListRequest {
     all: bool,
     limit: Option<usize>,
     filters: Filters,
     names: Vec<Pattern>,
     ids: Vec<Pattern>,
-    /// Digests of the images that the filter `ancestor` means.
+    /// Digests of the images matched by the `ancestor` filter.
     descendants: Vec<String>,
     /// Ids of the host's networks, by name.
     network_ids: HashMap<String, String>,
 }
 
-/// A word, or an expression that matches it.
+/// A literal or a regular expression.
 struct Pattern {
     text: String,
     expression: Option<regex::Regex>,
@@ -65,7 +65,7 @@ struct Pattern {
 
 impl Pattern {
     fn new(text: &str) -> Self {
-        // What is no expression is compared as a word only.
+        // An invalid regular expression is compared only as a literal.
         let expression = RegexBuilder::new(text).size_limit(1 << 16).build().ok();
         Self { text: text.to_owned(), expression }
     }
@@ -77,7 +77,7 @@ impl Pattern {
 
 const STATES: [&str; 7] = ["created", "running", "paused", "restarting", "removing", "exited", "dead"];
 const HEALTH: [&str; 4] = ["starting", "healthy", "unhealthy", "none"];
-/// The filters that there are.
+/// The supported filters.
 const FILTERS: [&str; 17] = [
     "ancestor",
     "before",
@@ -99,7 +99,7 @@ const FILTERS: [&str; 17] = [
 ];
 
 impl ListRequest {
-    /// Reads the parameters.
+    /// Parses the parameters.
     pub fn decode(parameters: &Parameters) -> Result<Self, ApiError> {
         let filters = parameters.filters()?;
         if let Some(name) = filters.names().find(|name| !FILTERS.contains(name)) {
@@ -117,7 +117,7 @@ impl ListRequest {
             parameters.number("limit")?.and_then(|limit| usize::try_from(limit).ok()).filter(|&limit| limit > 0);
         let patterns = |name: &str| filters.values(name).iter().map(|text| Pattern::new(text)).collect();
         let (names, ids) = (patterns("name"), patterns("id"));
-        // Who asks for the newest few or for states means all containers, not only those that run.
+        // A limit or a status filter implies all containers, not just running ones.
         let all = parameters.flag("all")
             || limit.is_some()
             || ["status", "exited"].iter().any(|name| !filters.values(name).is_empty());
@@ -129,12 +129,12 @@ impl ListRequest {
         self.filters.names().any(|name| ["ancestor", "network"].contains(&name))
     }
 
-    /// Lets the filter `network` match ids.
+    /// Lets the `network` filter match ids.
     pub fn resolve_networks(&mut self, all: &[NetworkRecord]) {
         self.network_ids = all.iter().map(|network| (network.name.clone(), network.id.clone())).collect();
     }
 
-    /// Lets the filter `ancestor` match ids and derived images.
+    /// Lets the `ancestor` filter match ids and derived images.
     pub fn resolve_ancestors(&mut self, all: &[Image], find: impl Fn(&str) -> Option<Image>) {
         for ancestor in self.filters.values("ancestor").iter().filter_map(|name| find(name)) {
             let derived = all.iter().filter(|image| descends_from(image, &ancestor));
@@ -142,7 +142,7 @@ impl ListRequest {
         }
     }
 
-    /// `wanted`: the name of a network, or the beginning of its id.
+    /// `wanted` is a network name or id prefix.
     fn is_on_network(&self, container: &Container, wanted: &str) -> bool {
         let is = |name: &str, is_overlay: bool| {
             let id = || match self.network_ids.get(name) {
@@ -164,10 +164,10 @@ impl ListRequest {
         }
     }
 
-    /// The containers that are meant, the newest first.
+    /// The matching containers, newest first.
     ///
     /// # Errors
-    /// When a filter names a container that there is not.
+    /// Fails if a filter names a container that does not exist.
     pub fn select(&self, mut containers: Vec<Container>) -> Result<Vec<Container>, ApiError> {
         let bound = |name: &str| -> Result<Option<u64>, ApiError> {
             let found = self.filters.values(name).first().map(|text| container(&containers, text)).transpose()?;
@@ -249,13 +249,13 @@ impl ListRequest {
     }
 }
 
-/// A name with the tag that it has without one.
+/// Adds the default tag to a name that has none.
 fn full_name(name: &str) -> String {
     let reference = name.parse::<stack_engine::image::Reference>().ok();
     reference.map_or_else(|| name.to_owned(), |found| found.tagged_name().unwrap_or_else(|| found.to_string()))
 }
 
-/// Whether `80`, `80/tcp` or `80-90/udp` means this port.
+/// Whether `80`, `80/tcp` or `80-90/udp` matches this port.
 fn is_port(text: &str, port: u16, protocol: &str) -> bool {
     let (range, wanted) = text.split_once('/').unwrap_or((text, "tcp"));
     let (first, last) = range.split_once('-').unwrap_or((range, range));
@@ -305,7 +305,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_answered_is_refused() {
+    fn invalid_filters_are_rejected() {
         let refused = |text: &str| {
             let parameters = Parameters::new(vec![("filters".to_owned(), text.to_owned())]);
             ListRequest::decode(&parameters).err().unwrap()
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_is_found_by_id_name_and_beginning() {
+    fn container_is_found_by_id_name_and_prefix() {
         let all =
             || vec![sample("aa11", "bb", running()), sample("bb22", "web", running()), sample("bb33", "x", running())];
         let found = |text| container(&all(), text).map(|container| container.id.to_string());

@@ -1,10 +1,10 @@
-//! Pure. Answers for routes without a handler: unsupported routes of Docker, and unknown ones.
+//! Pure. Errors for routes without a handler: unsupported Docker routes, and unknown ones.
 
 use axum::http::Method;
 
 use crate::error::ApiError;
 
-/// `{}` is one part of a path, `{..}` one or more.
+/// `{}` matches one path component, and `{..}` one or more.
 const NOT_YET: &[(&str, &[&str])] = &[
     ("GET", &["plugins", "plugins/privileges", "plugins/{..}/json"]),
     ("PUT", &["volumes/{}"]),
@@ -24,7 +24,7 @@ const NOT_YET: &[(&str, &[&str])] = &[
     ("DELETE", &["plugins/{..}"]),
 ];
 
-/// Why a request that no handler takes is refused. `path` is without its version.
+/// The error for a request that has no handler. `path` excludes the version.
 pub fn refusal(method: &Method, path: &str) -> ApiError {
     let parts: Vec<&str> = path.trim_start_matches('/').split('/').collect();
     let known = NOT_YET
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_route_has_its_refusal() {
+    fn each_route_has_its_error() {
         let text = |method: Method, path: &str| refusal(&method, path).to_string();
         assert_eq!(text(Method::POST, "/build/cancel"), "POST /build/cancel is not supported by this daemon yet");
         assert_eq!(

@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt as _;
 
 use crate::error::ApiError;
 
-/// What is shown of each process.
+/// The columns shown for each process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Columns(Vec<Column>);
 
@@ -35,7 +35,7 @@ use Column::{
     Time, Uid, User, VirtualSize,
 };
 
-/// As `ps -o` names them, with their titles.
+/// The `ps -o` names of each column, and its title.
 const NAMED: [(&[&str], Column, &str); 17] = [
     (&["user", "euser", "uname"], User, "USER"),
     (&["uid", "euid"], Uid, "UID"),
@@ -57,7 +57,7 @@ const NAMED: [(&[&str], Column, &str); 17] = [
 ];
 
 impl Columns {
-    /// Reads the arguments of `ps`: none, `-ef`, `aux`, or `-o` with a list of names.
+    /// Parses `ps` arguments: none, `-ef`, `aux`, or `-o` with a list of names.
     pub fn parse(arguments: &str) -> Result<Self, ApiError> {
         let refuse = || ApiError::NotSupported {
             what: format!(
@@ -107,24 +107,24 @@ impl Columns {
         }
     }
 
-    /// Their titles.
+    /// The column titles.
     pub fn titles(&self) -> Vec<&'static str> {
         let title =
             |column: &Column| NAMED.iter().find(|(_, other, _)| other == column).map_or("", |(.., title)| title);
         let with_user_as_uid = self.0.first() == Some(&User) && self.0.get(2) == Some(&Ppid);
         let mut titles: Vec<_> = self.0.iter().map(title).collect();
         if with_user_as_uid {
-            // As `ps -ef` has it.
+            // Match the title of `ps -ef`.
             titles[0] = "UID";
         }
         titles
     }
 }
 
-/// A process; `None` when it is gone.
+/// The row for a process. `None` if it has exited.
 pub fn row(pid: i32, columns: &Columns) -> Option<Vec<String>> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    // Its name may have blanks and brackets of its own.
+    // The command name may itself contain spaces and parentheses.
     let (head, tail) = stat.rsplit_once(')')?;
     let name = head.split_once('(').map_or("", |(_, name)| name).to_owned();
     // From field 3 on (proc(5)).
@@ -185,7 +185,7 @@ fn memory_share(pages: u64) -> String {
     format!("{share:.1}")
 }
 
-/// By the device's number: major in bits 8 to 15, minor in the rest (proc(5), field 7).
+/// Names the TTY from its device number: major in bits 8 to 15, minor in the rest (proc(5), field 7).
 fn terminal(device: u64) -> String {
     let (major, minor) = ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xfff00));
     match major {
@@ -211,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn arguments_of_ps() {
+    fn ps_arguments_are_parsed() {
         assert_eq!(Columns::parse("-ef").unwrap().titles(), ["UID", "PID", "PPID", "C", "STIME", "TTY", "TIME", "CMD"]);
         assert_eq!(Columns::parse("-o pid,user,args").unwrap().titles(), ["PID", "USER", "CMD"]);
         assert_eq!(Columns::parse("-eo pid -o comm").unwrap().titles(), ["PID", "COMMAND"]);

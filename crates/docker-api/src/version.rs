@@ -2,27 +2,27 @@
 
 use std::fmt;
 
-/// The newest version that is answered.
+/// The newest supported version.
 pub const NEWEST: ApiVersion = ApiVersion { major: 1, minor: 51 };
-/// The oldest version that is answered.
+/// The oldest supported version.
 pub const OLDEST: ApiVersion = ApiVersion { major: 1, minor: 24 };
-/// From here on containers share their IPC objects only where that is asked for.
+/// Since this version, containers share their IPC namespace only on request.
 pub const PRIVATE_IPC: ApiVersion = ApiVersion { major: 1, minor: 40 };
-/// From here on nothing is said of a module of the kernel that filters what crosses a bridge.
+/// Since this version, the bridge netfilter fields are omitted.
 pub const WITHOUT_BRIDGE_FILTER: ApiVersion = ApiVersion { major: 1, minor: 50 };
-/// The release of Docker whose API this is. Clients compare it with the oldest that they work with.
+/// The Docker release whose API this implements. Clients compare it with their minimum version.
 pub const DOCKER_RELEASE: &str = "28.5.2";
-/// [`NEWEST`] as text.
+/// [`NEWEST`] as a string.
 pub const NEWEST_TEXT: &str = "1.51";
-/// [`OLDEST`] as text.
+/// [`OLDEST`] as a string.
 pub const OLDEST_TEXT: &str = "1.24";
 
 /// A version of Docker's API.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ApiVersion {
-    /// Always 1 until now.
+    /// Always 1 so far.
     pub major: u32,
-    /// Grows with each release that changes the API.
+    /// Increases with each release that changes the API.
     pub minor: u32,
 }
 
@@ -32,26 +32,17 @@ impl fmt::Display for ApiVersion {
     }
 }
 
-/// Why a request's version is not answered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum VersionError {
-    /// Newer than ours.
     #[error("client version {asked} is too new. Maximum supported API version is {NEWEST}")]
-    TooNew {
-        /// The requested value.
-        asked: ApiVersion,
-    },
-    /// Older than ours.
+    TooNew { asked: ApiVersion },
     #[error(
         "client version {asked} is too old. Minimum supported API version is {OLDEST}, please upgrade your client to a newer version"
     )]
-    TooOld {
-        /// The requested value.
-        asked: ApiVersion,
-    },
+    TooOld { asked: ApiVersion },
 }
 
-/// The version of a path and the path without it. What only looks like a version is part of the path.
+/// Splits a path into its version and the rest. A prefix that only resembles a version stays part of the path.
 pub fn negotiate(path: &str) -> Result<(ApiVersion, &str), VersionError> {
     let Some((asked, rest)) = split(path) else { return Ok((NEWEST, path)) };
     if asked > NEWEST {
@@ -80,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_version_is_taken_off_the_path() {
+    fn version_is_stripped_from_the_path() {
         assert_eq!(negotiate("/_ping"), Ok((NEWEST, "/_ping")));
         assert_eq!(negotiate("/v1.41/containers/json"), Ok((ApiVersion { major: 1, minor: 41 }, "/containers/json")));
         assert_eq!(negotiate("/v1.24/_ping"), Ok((OLDEST, "/_ping")));
@@ -91,7 +82,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_too_new_or_too_old_is_said_so() {
+    fn too_new_and_too_old_versions_are_reported() {
         let text = |path| negotiate(path).unwrap_err().to_string();
         assert_eq!(text("/v1.52/_ping"), "client version 1.52 is too new. Maximum supported API version is 1.51");
         assert!(

@@ -1,5 +1,5 @@
-//! The images of the cluster in its backup. After the state and a line break follow the blobs, each as a line `DIGEST SIZE` and its
-//! content. Images of other registries are left out.
+//! Cluster images in a backup. The state and a newline are followed by the blobs, each as a `DIGEST SIZE` line and its
+//! content. Images from other registries are omitted.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write as _};
@@ -31,14 +31,14 @@ use crate::daemon::chain;
 const CHUNK_BYTES: usize = 256 << 10;
 const MAX_HEADER_BYTES: u64 = 200;
 
-/// Reads and restores the images of the cluster, on a controller.
+/// Backs up and restores the cluster's images on a controller.
 #[derive(Clone)]
 pub struct ClusterImages {
-    /// For the names and the holders.
+    /// Provides the image names and their holders.
     pub controller: Arc<Controller>,
-    /// Of this host.
+    /// This host's image store.
     pub store: ImageStore,
-    /// For the content of other hosts.
+    /// Fetches content from other hosts.
     pub loaded: Loaded,
 }
 
@@ -70,11 +70,11 @@ impl ClusterImages {
         let state = Arc::new(state_of(&backup).map_err(io::Error::other)?);
         let mut blobs: BTreeMap<Digest, (Digest, u64)> = BTreeMap::new();
         if state.reconciliation.is_some() && images::own(&state).any(|(.., stored)| stored.holders.is_empty()) {
-            let reason =
-                "the cluster was restored, and no host has reported some of its images yet: see `stack doctor`";
+            let reason = "the cluster was restored, and some of its images have not been reported by any host yet: see \
+                 `stack doctor`";
             return Err(io::Error::other(reason));
         }
-        // An image that is lost already must not prevent all further backups. `stack doctor` names it.
+        // An image that is already lost must not block all future backups. `stack doctor` reports it.
         for (_, digest, stored) in images::own(&state).filter(|(.., stored)| !stored.holders.is_empty()) {
             let sizes = stored.summary.blobs.iter().chain([(digest, &stored.summary.bytes)]);
             blobs.extend(sizes.map(|(blob, size)| (blob.clone(), (digest.clone(), *size))));
@@ -102,13 +102,15 @@ impl ClusterImages {
         for node in holders.iter().filter(|node| state.is_up(**node)).filter_map(|node| state.nodes.get(node)) {
             match self.loaded.sharing().read_from((node.id, node.address), &wanted, 0).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => tracing::warn!(%error, node = node.name, "a host does not send an image for a backup"),
+                Err(error) => {
+                    tracing::warn!(%error, node = node.name, "could not fetch an image from a host for a backup")
+                }
             }
         }
-        Err(io::Error::other(format!("no host that is up has the image {}", wanted.image)))
+        Err(io::Error::other(format!("no live host has the image {}", wanted.image)))
     }
 
-    /// Stores the blobs that images of the state need. Returns the number of manifests that this host has then.
+    /// Stores the blobs that the state's images need. Returns the number of manifests that this host has afterwards.
     async fn restore(&self, context: &Context, mut blobs: impl AsyncBufRead + Unpin) -> Result<usize, Failure> {
         let Snapshot { state, node, .. } = context.snapshot().await?;
         let manifests: Vec<_> =
@@ -124,7 +126,7 @@ impl ClusterImages {
             if blobs.iter().any(|blob| self.store.blob_bytes(blob).is_none()) {
                 continue;
             }
-            // As after a push, the first pin protects the content until the leader has made this host a keeper.
+            // As after a push, the first pin protects the content until the leader assigns it to this host.
             for pin in [format!("{UPLOAD_PIN}{digest}"), pin_name(digest)] {
                 self.store.pin(&pin, blobs.clone()).map_err(|error| internal(&error))?;
             }
@@ -161,10 +163,10 @@ impl ClusterImages {
 }
 
 fn damaged(error: &(dyn std::error::Error + 'static)) -> Failure {
-    Failure::new(ErrorCode::Unprocessable, format!("the images of the backup cannot be stored: {}", chain(error)))
+    Failure::new(ErrorCode::Unprocessable, format!("cannot store the images from the backup: {}", chain(error)))
 }
 
-/// The digest and the size of the next blob. `None`: there is none.
+/// Reads the digest and size of the next blob. `None` at EOF.
 async fn header(blobs: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<(Digest, u64)>, Failure> {
     let mut line = String::new();
     if blobs.take(MAX_HEADER_BYTES).read_line(&mut line).await.map_err(|error| damaged(&error))? == 0 {
@@ -175,12 +177,12 @@ async fn header(blobs: &mut (impl AsyncBufRead + Unpin)) -> Result<Option<(Diges
     parsed.map(Some).ok_or_else(|| damaged(&io::Error::other("expected the digest and the size of a blob")))
 }
 
-/// Ends with an error if the content has another digest: a backup must not keep a damaged blob.
+/// Fails the stream on a digest mismatch, so that a backup never contains a corrupt blob.
 fn verified(content: ByteStream, expected: Digest) -> ByteStream {
     let state = (content, stack_model::Hasher::new(), expected);
     let checked = futures::stream::try_unfold(state, async |(mut content, mut hasher, expected)| {
         let Some(chunk) = content.try_next().await? else {
-            let damaged = io::Error::other(format!("the blob {expected} is damaged: run `stack image fsck`"));
+            let damaged = io::Error::other(format!("the blob {expected} is corrupt: run `stack image fsck`"));
             return if hasher.finish() == expected { Ok(None) } else { Err(damaged) };
         };
         hasher.update(&chunk);

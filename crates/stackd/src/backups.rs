@@ -20,12 +20,12 @@ use tokio_util::io::StreamReader;
 use crate::daemon::{Daemon, chain};
 
 const KEEP: usize = 7;
-/// A backup that failed is repeated after this time. Clocks are set, so that the time is looked at as often.
+/// Retry delay after a failed backup. The time is also rechecked this often, in case the clock is changed.
 const PAUSE: Duration = Duration::from_secs(60);
-/// A controller that is not there yet is looked for again after this time.
+/// Poll interval while the controller is not running yet.
 const START: Duration = Duration::from_secs(2);
 
-/// The scheduled backups of this host.
+/// Metrics for this host's scheduled backups.
 #[derive(Debug, Default)]
 pub struct BackupMetrics {
     last_success: Gauge<u64, AtomicU64>,
@@ -34,7 +34,7 @@ pub struct BackupMetrics {
 
 impl BackupMetrics {
     pub fn register(&self, registry: &mut Registry) {
-        let help = "The scheduled time of the last complete backup of the cluster; 0 without one";
+        let help = "The scheduled time of the last complete cluster backup; 0 if there is none";
         registry.register("stack_cluster_backup_last_success_timestamp_seconds", help, self.last_success.clone());
         registry.register(
             "stack_cluster_backup_problem",
@@ -44,7 +44,7 @@ impl BackupMetrics {
     }
 }
 
-/// The settings, as written.
+/// The raw settings.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Written {
     /// `backup_schedule`.
@@ -67,7 +67,7 @@ pub struct Written {
     pub images: Option<bool>,
 }
 
-/// Backups by a schedule.
+/// Validated settings for scheduled backups.
 #[derive(Debug, Clone)]
 pub struct Backups {
     schedule: Schedule,
@@ -78,10 +78,10 @@ pub struct Backups {
 }
 
 impl Written {
-    /// The settings, if there are any.
+    /// Validates the settings. `None` if backups are not configured.
     ///
     /// # Errors
-    /// The reason, with the name of the setting.
+    /// Returns a message that names the invalid setting.
     pub fn read(self, state_directory: &Path) -> Result<Option<Backups>, String> {
         if self == Self::default() {
             return Ok(None);
@@ -90,7 +90,8 @@ impl Written {
         let schedule = schedule.parse().map_err(|error| format!("`backup_schedule`: {error}"))?;
         let Some(recipients) = &self.recipients else {
             return Err(
-                "`backup_recipients` is missing: a file with the public keys of age that open backups".to_owned()
+                "`backup_recipients` is missing: expected a file with the age public keys to encrypt backups to"
+                    .to_owned(),
             );
         };
         let failed = |error: &dyn std::fmt::Display| format!("`backup_recipients`: {}: {error}", recipients.display());
@@ -119,8 +120,10 @@ impl Written {
         if self.directory.is_some() {
             return Err("expected `backup_bucket` or `backup_directory`, not both".to_owned());
         }
-        let path =
-            self.credentials.as_ref().ok_or("`backup_credentials` is missing: a file with ACCESS_KEY:SECRET_KEY")?;
+        let path = self
+            .credentials
+            .as_ref()
+            .ok_or("`backup_credentials` is missing: expected a file with ACCESS_KEY:SECRET_KEY")?;
         let key = std::fs::read_to_string(path)
             .map_err(|error| format!("`backup_credentials`: {}: {error}", path.display()))?;
         let address = Address { url, endpoint: self.endpoint.clone(), region: self.region.clone() };
@@ -148,7 +151,7 @@ impl Daemon {
                 match written {
                     Ok(true) => last = Some(due),
                     Ok(false) => longest = START,
-                    Err(reason) => tracing::error!(reason, "the state of the cluster is not backed up; trying again"),
+                    Err(reason) => tracing::error!(reason, "could not back up the cluster state; retrying"),
                 }
             }
             let next = backups.schedule.next(now).map_or(PAUSE, |next| next.since(now).to_duration());
@@ -159,7 +162,7 @@ impl Daemon {
         }
     }
 
-    /// Makes the result known to metrics and events.
+    /// Reports the result to metrics and events.
     async fn note_backup(&self, due: Timestamp, problem: Option<String>) {
         self.backup_metrics.problem.set(u64::from(problem.is_some()));
         if problem.is_none() {
@@ -172,16 +175,16 @@ impl Daemon {
             && state.cluster_backups.get(&node) != Some(&last)
             && let Err(error) = store.propose(&Command::NoteClusterBackup { node, last }).await
         {
-            tracing::debug!(%error, "the result of a backup is not recorded");
+            tracing::debug!(%error, "could not record the result of a backup");
         }
     }
 
-    /// Writes the backup of a time unless it is there. False: this host has no controller now.
+    /// Writes the backup for a scheduled time unless it exists. Returns false if this host has no running controller.
     async fn write_backup(&self, backups: &Backups, due: Timestamp) -> Result<bool, String> {
         let Some(controller) = self.controller().await else { return Ok(false) };
         let place = &backups.place;
         let Some(identity) = self.identity().await else { return Ok(false) };
-        // With the id, a new cluster on this host does not remove the backups of a lost one.
+        // Including the id keeps a new cluster on this host from pruning the backups of a lost one.
         let suffix = format!("-{}{ENCRYPTED}", identity.cluster_id);
         let name = format!("cluster-{}{suffix}", stamp(due));
         if place.has(&name).await.unwrap_or(false) {
@@ -196,12 +199,12 @@ impl Daemon {
             (content.len() as u64, futures::stream::iter([Ok(content.into())]).boxed())
         };
         let sealed = stack_backup::seal_stream(content, &backups.lock).map_err(|error| chain(&error))?;
-        // With room for what age adds.
+        // Allow for age's overhead.
         let size = Some(size.saturating_add(size / 100));
         place.write(&name, &mut StreamReader::new(sealed), size).await.map_err(|error| chain(&error))?;
-        tracing::info!(backup = name, ?place, "the state of the cluster is backed up");
+        tracing::info!(backup = name, ?place, "backed up the cluster state");
         match place.remove_old(("cluster-", &suffix), backups.keep).await {
-            // A key that cannot delete protects the backups from an intruder.
+            // Not an error: a key without delete permission protects the backups from an intruder.
             Err(PlaceError::Bucket(error)) if error.is_access_denied() => Ok(true),
             removed => removed.map(|_| true).map_err(|error| chain(&error)),
         }
@@ -213,7 +216,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_schedule_needs_a_key_and_a_key_a_schedule() {
+    fn schedule_and_key_require_each_other() {
         let directory = tempfile::tempdir().unwrap();
         let keys = directory.path().join("keys");
         std::fs::write(&keys, "# the team\nage1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa\n").unwrap();
@@ -235,7 +238,7 @@ mod tests {
             (Written { bucket: None, region: Some("eu".to_owned()), ..bucket() }, "need `backup_bucket`"),
             (Written { keep: Some(3), ..Written::default() }, "need `backup_schedule`"),
             (Written { schedule: schedule(), ..Written::default() }, "`backup_recipients` is missing"),
-            (Written { schedule: Some("daily".to_owned()), ..Written::default() }, "is no cron pattern"),
+            (Written { schedule: Some("daily".to_owned()), ..Written::default() }, "is not a valid cron pattern"),
             (Written { schedule: schedule(), recipients: Some("/none".into()), ..Written::default() }, "/none"),
         ] {
             let error = read(written).unwrap_err();

@@ -1,4 +1,4 @@
-//! The settings of the daemon, from one file and a few flags.
+//! Daemon settings, from one file and a few flags.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -16,48 +16,48 @@ use stack_engine::selinux::SelinuxMode;
 
 use crate::backups::{self, Backups};
 
-/// Where the settings are unless told otherwise.
+/// The default configuration file.
 pub const DEFAULT_FILE: &str = "/etc/stack/stackd.toml";
 
-/// The daemon of every host: container engine, agent, and controller where the host is one.
+/// The daemon for every host: container engine, agent and, on controller nodes, the controller.
 #[derive(Debug, Parser)]
 #[command(name = "stackd", version = stack_program::VERSION, max_term_width = 110)]
 pub struct Arguments {
-    /// The file of settings
+    /// The configuration file
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Where everything is kept that outlives a reboot
+    /// Directory for persistent state
     #[arg(long, value_name = "DIRECTORY")]
     state_dir: Option<PathBuf>,
-    /// Where the sockets are
+    /// Directory for sockets
     #[arg(long, value_name = "DIRECTORY")]
     run_dir: Option<PathBuf>,
-    /// Where to listen for other hosts, once this one is in a cluster
+    /// Address to listen on for other hosts, once this host is in a cluster
     #[arg(long, value_name = "ADDRESS:PORT")]
     listen: Option<SocketAddr>,
-    /// Where other hosts reach this one
+    /// Address at which other hosts reach this one
     #[arg(long, value_name = "ADDRESS:PORT")]
     advertise: Option<SocketAddr>,
-    /// The program that is the parent of each container
+    /// Path of the shim, the parent process of each container
     #[arg(long, value_name = "FILE")]
     shim: Option<PathBuf>,
-    /// How the log is written
+    /// The log format
     #[arg(long, value_enum)]
     log_format: Option<LogFormat>,
 }
 
-/// How the log is written.
+/// The log format.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
     /// One JSON object per line.
     Json,
 }
 
-/// The file, as written.
+/// The raw configuration file.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct File {
@@ -103,7 +103,7 @@ struct File {
     backup_images: Option<bool>,
 }
 
-/// A runtime beside the daemon's own.
+/// An additional container runtime.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Runtime {
@@ -112,7 +112,7 @@ struct Runtime {
     arguments: Vec<String>,
 }
 
-/// How images are kept, and when they are removed that nothing uses.
+/// Image storage and garbage collection settings.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Images {
@@ -122,7 +122,7 @@ struct Images {
     layers: LayerForm,
 }
 
-/// How this host takes part in encrypted networks.
+/// Settings for encrypted networks.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Encryption {
@@ -132,7 +132,7 @@ struct Encryption {
     rotate_after: Option<String>,
 }
 
-/// The user namespaces of this host's containers.
+/// User namespace settings.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Users {
@@ -141,7 +141,7 @@ struct Users {
     count: Option<u32>,
 }
 
-/// The networks of this host.
+/// Network settings.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 struct Network {
@@ -151,205 +151,123 @@ struct Network {
     mtu: Option<u32>,
 }
 
-/// Everything that the daemon is told.
+/// The daemon's effective configuration.
 #[derive(Debug, Clone)]
 pub struct Configuration {
-    /// Outlives a reboot.
+    /// Holds persistent state.
     pub state_directory: PathBuf,
-    /// Sockets.
+    /// Holds the sockets.
     pub run_directory: PathBuf,
-    /// Where to listen for other hosts.
+    /// The address to listen on for other hosts.
     pub listen: SocketAddr,
-    /// Where other hosts reach this one, where that is not found out.
+    /// The address advertised to other hosts. Detected if unset.
     pub advertise: Option<SocketAddr>,
-    /// In place of the host's own name.
+    /// Overrides the host name.
     pub hostname: Option<String>,
-    /// The program that is the parent of each container.
+    /// The shim, which is the parent process of each container.
     pub shim: PathBuf,
-    /// The cgroup below which containers have theirs.
+    /// The parent cgroup for containers.
     pub cgroup_parent: Option<String>,
-    /// Other programs that make containers, by the names that containers call them.
+    /// Additional container runtimes, by name.
     pub runtimes: Runtimes,
-    /// Where devices are described; the last goes before the others.
+    /// Directories with CDI specifications. Later ones take precedence.
     pub cdi_directories: Vec<PathBuf>,
-    /// Where Docker's socket is looked for. It gets a link if nothing is there.
+    /// The conventional path of Docker's socket. A symlink is created there if it is free.
     pub docker_link: Option<PathBuf>,
-    /// Whether steps of image builds can have all privileges of the host.
+    /// Whether build steps may run privileged.
     pub privileged_builds: bool,
     /// Whether containers are labelled for SELinux.
     pub selinux: SelinuxMode,
-    /// How images are fetched.
     pub registry: stack_engine::image::RegistryConfig,
-    /// How networks are made.
     pub network: stack_engine::network::NetworkConfig,
-    /// Whose users those of containers are.
+    /// The user namespace mode for containers.
     pub users: UserNamespaces,
-    /// When images are removed that nothing uses.
+    /// When unused images are removed.
     pub images: ImageCollection,
-    /// Whether images of tasks are exchanged with other hosts.
+    /// Whether task images are shared with other hosts.
     pub share_images: bool,
-    /// The number of hosts that keep each image of the cluster; a controller's setting.
+    /// The number of hosts that store each cluster image. Controllers only.
     pub image_copies: u8,
-    /// The registry that this host offers.
+    /// The registry that this host serves.
     pub registry_server: RegistryServer,
-    /// How new layers of images are kept.
+    /// The storage format for new image layers.
     pub layers: LayerForm,
-    /// How tunnels to other hosts are made.
+    /// Settings for tunnels to other hosts.
     pub tunnels: TunnelsConfig,
-    /// When the keys for them are replaced.
+    /// When the tunnel keys are rotated.
     pub rotation: Rotation,
-    /// How the log is written.
     pub log_format: LogFormat,
     /// `engine.labels.*`.
     pub labels: BTreeMap<String, String>,
-    /// How often nodes say that they are alive; a controller's setting.
+    /// The node heartbeat interval. Controllers only.
     pub heartbeat: Option<Duration>,
-    /// After which silence a node is taken to be down; a controller's setting.
+    /// How long a node may be silent before it is considered down. Controllers only.
     pub node_timeout: Option<Duration>,
-    /// Scheduled backups of the cluster's state; a controller's setting.
+    /// Scheduled backups of the cluster state. Controllers only.
     pub backups: Option<Backups>,
 }
 
-/// The registry that a host offers.
+/// The registry that this host serves.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegistryServer {
-    /// `None`: none.
+    /// `None` disables the registry.
     pub listen: Option<SocketAddr>,
-    /// Files of a certificate and its key. `None`: the host's certificate in the cluster.
+    /// Paths of a certificate and its key. `None` uses the host's cluster certificate.
     pub certificate: Option<(PathBuf, PathBuf)>,
-    /// Everybody may pull.
+    /// Whether unauthenticated clients may pull.
     pub anonymous_pull: bool,
-    /// Other registries whose images it fetches and keeps.
+    /// Upstream registries to mirror.
     pub upstreams: Vec<String>,
 }
 
-/// Why the settings cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigurationError {
-    /// The file cannot be read.
     #[error("cannot read {}: {source}", path.display())]
-    Read {
-        /// Its path.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The file is wrong.
+    Read { path: PathBuf, source: std::io::Error },
     #[error("{}: {source}", path.display())]
-    File {
-        /// Its path.
-        path: PathBuf,
-        /// Where and what.
-        source: Box<toml::de::Error>,
-    },
-    /// A share of the disk is wrong.
+    File { path: PathBuf, source: Box<toml::de::Error> },
     #[error(
         "{}: `images.collect_above_percent` is {above} and `images.collect_down_to_percent` is {down_to}: expected \
-         at most 100 (which never collects), and the second not above the first",
+         at most 100 (which disables collection), and the second not above the first",
         path.display()
     )]
-    Percent {
-        /// In which file.
-        path: PathBuf,
-        /// The first.
-        above: u8,
-        /// The second.
-        down_to: u8,
-    },
-    /// A link needs a place.
+    Percent { path: PathBuf, above: u8, down_to: u8 },
     #[error("{}: `docker_link` is `{}`: expected an absolute path", path.display(), link.display())]
-    DockerLink {
-        /// The file.
-        path: PathBuf,
-        /// The link.
-        link: PathBuf,
-    },
-    /// A directory is wrong.
-    #[error("{}: `cdi_directories` has `{}`: expected absolute paths", path.display(), directory.display())]
-    Directory {
-        /// In which file.
-        path: PathBuf,
-        /// Its directory.
-        directory: PathBuf,
-    },
-    /// An image that no host keeps.
+    DockerLink { path: PathBuf, link: PathBuf },
+    #[error("{}: `cdi_directories` contains `{}`: expected absolute paths", path.display(), directory.display())]
+    Directory { path: PathBuf, directory: PathBuf },
     #[error("{}: `image_copies` is 0: expected at least 1", path.display())]
-    Copies {
-        /// In which file.
-        path: PathBuf,
-    },
-    /// A certificate without its key.
-    #[error("{}: `registry_certificate` and `registry_key` need each other", path.display())]
-    Certificate {
-        /// In which file.
-        path: PathBuf,
-    },
-    /// A port is wrong.
-    #[error("{}: `encryption.port` is {port}: expected 1024 to 65534, as the next one is used, too", path.display())]
-    Port {
-        /// In which file.
-        path: PathBuf,
-        /// The port.
-        port: u16,
-    },
-    /// The ids of user namespaces are wrong.
+    Copies { path: PathBuf },
+    #[error("{}: `registry_certificate` and `registry_key` must be set together", path.display())]
+    Certificate { path: PathBuf },
+    #[error("{}: `encryption.port` is {port}: expected 1024 to 65534, because the next port is also used", path.display())]
+    Port { path: PathBuf, port: u16 },
     #[error(
-        "{}: `user_namespaces.first` is {first} and `user_namespaces.count` is {count}: expected the first to be at least \
-         {LOWEST_ID}, so that no user of the host is among them, at least {FEWEST_IDS} of them, as images have users up to \
-         65534, and the last below 4294967295",
+        "{}: `user_namespaces.first` is {first} and `user_namespaces.count` is {count}: expected the first id to \
+         be at least {LOWEST_ID} to exclude host users, at least {FEWEST_IDS} ids because images use ids up to \
+         65534, and the last id to be below 4294967295",
         path.display()
     )]
-    Ids {
-        /// In which file.
-        path: PathBuf,
-        /// The first.
-        first: u32,
-        /// The number.
-        count: u32,
-    },
-    /// A span of time is too short.
+    Ids { path: PathBuf, first: u32, count: u32 },
     #[error("{}: `encryption.rotate_after` is shorter than 5 s", path.display())]
-    Rotation {
-        /// In which file.
-        path: PathBuf,
-    },
-    /// A runtime that cannot be.
+    Rotation { path: PathBuf },
     #[error(
-        "{}: `runtimes.{name}` has the path `{}`: expected an absolute path, and a name other than `stack`, which is the daemon's own runtime", path.display(), program.display()
+        "{}: `runtimes.{name}` has the path `{}`: expected an absolute path, and a name other than `stack`, which \
+         is the built-in runtime", path.display(), program.display()
     )]
-    Runtime {
-        /// In which file.
-        path: PathBuf,
-        /// Its name.
-        name: String,
-        /// As it is given.
-        program: PathBuf,
-    },
-    /// Scheduled backups are not complete.
+    Runtime { path: PathBuf, name: String, program: PathBuf },
+    /// The scheduled backup settings are incomplete.
     #[error("{}: {reason}", path.display())]
-    Backups {
-        /// In which file.
-        path: PathBuf,
-        /// The reason.
-        reason: String,
-    },
-    /// A span of time is wrong.
-    #[error("{}: `{name}` is `{value}`: expected a time such as `500ms`", path.display())]
-    Time {
-        /// In which file.
-        path: PathBuf,
-        /// Its name.
-        name: &'static str,
-        /// The value.
-        value: String,
-    },
+    Backups { path: PathBuf, reason: String },
+    #[error("{}: `{name}` is `{value}`: expected a duration such as `500ms`", path.display())]
+    Time { path: PathBuf, name: &'static str, value: String },
 }
 
 impl Configuration {
-    /// The settings of a command line: its flags over its file over the defaults.
+    /// Loads the configuration. Flags override the file, which overrides the defaults.
     ///
     /// # Errors
-    /// The file cannot be read, or has something that is no setting.
+    /// Fails if the file cannot be read or contains an invalid setting.
     pub fn read(arguments: Arguments) -> Result<Self, ConfigurationError> {
         let (path, required) = match &arguments.config {
             Some(path) => (path.clone(), true),
@@ -436,7 +354,7 @@ impl Configuration {
         let count = file.user_namespaces.count.unwrap_or(usual.ids.count);
         let by_default = file.user_namespaces.by_default.unwrap_or(usual.by_default);
         let users = UserNamespaces { by_default, ids: IdRange { first, count } };
-        // The greatest number is no id.
+        // `u32::MAX` is not a valid id.
         if first < LOWEST_ID || count < FEWEST_IDS || first.checked_add(count).is_none() {
             return Err(ConfigurationError::Ids { path: path.to_owned(), first, count });
         }
@@ -520,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_come_before_the_file_and_the_file_before_the_defaults() {
+    fn flags_override_the_file_and_the_file_overrides_defaults() {
         let configuration = read("state_dir = \"/a\"\nrun_dir = \"/b\"\nheartbeat = \"250ms\"", &["--state-dir", "/c"])
             .expect("settings");
         assert_eq!(configuration.state_directory, Path::new("/c"));
@@ -530,11 +448,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_setting_is_refused_with_its_place() {
+    fn unknown_setting_is_rejected_with_its_position() {
         let error = read("state_dir = \"/a\"\nstat_dir = \"/b\"", &[]).expect_err("refused").to_string();
         assert!(error.contains("stat_dir") && error.contains("line 2"), "{error}");
         let error = read("cdi_directories = [\"/etc/cdi\", \"cdi\"]", &[]).expect_err("refused").to_string();
-        assert!(error.ends_with("`cdi_directories` has `cdi`: expected absolute paths"), "{error}");
+        assert!(error.ends_with("`cdi_directories` contains `cdi`: expected absolute paths"), "{error}");
         let error = read("node_timeout = \"soon\"", &[]).expect_err("refused").to_string();
         assert!(error.contains("node_timeout") && error.contains("soon"), "{error}");
     }
@@ -552,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_of_user_namespaces_are_no_users_of_the_host() {
+    fn user_namespace_ids_exclude_host_users() {
         assert_eq!(read("", &[]).expect("settings").users, UserNamespaces::default());
         let users = read("[user_namespaces]\nby_default = true\nfirst = 300000", &[]).expect("settings").users;
         assert!(users.by_default);
@@ -565,7 +483,7 @@ mod tests {
     }
 
     #[test]
-    fn images_are_collected_as_the_file_says() {
+    fn image_collection_follows_the_file() {
         let text = "[images]\ncollect_above_percent = 70\ncollect_unused_for = \"1h\"";
         let images = read(text, &[]).expect("settings").images;
         let wanted = ImageCollection { above_percent: 70, down_to_percent: 70, unused_for: Duration::from_secs(3600) };

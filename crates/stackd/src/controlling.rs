@@ -1,4 +1,4 @@
-//! Runs the controller. If it stops because of its disk, the daemon continues, and the controller is restarted when the disk
+//! Runs the controller. If it stops because of a disk error, the daemon keeps running and restarts it once the disk
 //! accepts writes.
 
 use std::io::Write;
@@ -30,42 +30,42 @@ use crate::switch::Switch;
 
 const FIRST_PAUSE: Duration = Duration::from_secs(1);
 const LONGEST_PAUSE: Duration = Duration::from_secs(15);
-/// A controller that ran so long is started again at once when it fails.
+/// A controller that ran this long is restarted immediately after a failure.
 const STEADY: Duration = Duration::from_secs(60);
 /// How long a planned restart waits for requests in flight.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A disk must take so much before a controller is started on it again: it would fail at its first writes otherwise.
+/// The disk must accept this many bytes before the controller is restarted. Otherwise its first writes would fail.
 const ROOM: usize = 4 * 1024 * 1024;
 
-/// What a member serves, with a controller or without.
+/// What a member serves, with or without a controller.
 #[derive(Clone)]
 pub struct Served {
-    /// To the other hosts.
+    /// The routes served to other hosts.
     pub network: Switch,
-    /// What is counted.
+    /// The metrics registry.
     pub registry: Arc<Registry>,
-    /// Who this host is.
+    /// This host's identity.
     pub credentials: Arc<Credentials>,
-    /// What is known of the networks between hosts, and what of it is done.
+    /// The desired and applied state of the overlay networks.
     pub networks: Networks,
-    /// By which encrypted networks send.
+    /// The tunnels that carry encrypted networks.
     pub tunnels: Arc<Tunnels>,
-    /// Images between hosts.
+    /// Image exchange between hosts.
     pub loaded: Loaded,
     /// Image builds on this host.
     pub builds: Builds,
-    /// The cluster's registry, as this host offers it.
+    /// The cluster's registry on this host.
     pub images: stack_registry::Registry,
-    /// Another host with this one's identity.
+    /// Detects another host with the same identity.
     pub twin: Twin,
-    /// What the tasks of this host use.
+    /// Resource usage of this host's tasks.
     pub usage: Usage,
     /// The volumes of relative mounts.
     pub relative: stack_agent::RelativeVolumes,
 }
 
 impl Daemon {
-    /// From now on the routes of a member are answered, those of a controller by this one.
+    /// Starts serving the member routes, and the controller routes if `controller` is given.
     pub fn serve_member(self: &Arc<Self>, served: &Served, controller: Option<&Arc<Controller>>) {
         let store = controller.map(|controller| controller.store().clone());
         let metrics = metrics::route(Arc::clone(&served.registry), controller.cloned());
@@ -112,7 +112,7 @@ impl Daemon {
     /// Starts the controller.
     ///
     /// # Errors
-    /// What is on the disk cannot be used, or the disk does not take what is to be written first.
+    /// Fails if the stored state is unusable or the disk rejects the first writes.
     pub async fn start_controller(&self, credentials: &Arc<Credentials>) -> Result<Arc<Controller>, StartError> {
         let config = ControllerConfig {
             state_directory: self.configuration.state_directory.clone(),
@@ -125,7 +125,8 @@ impl Daemon {
         Ok(Arc::new(Controller::start(config).await?))
     }
 
-    /// Starts the controller again whenever it cannot go on, until the membership or the daemon ends. `failure` is why it does not run now.
+    /// Restarts the controller whenever it fails, until the membership or the daemon ends. `failure` is the reason it
+    /// is not running now.
     pub async fn keep_controller(
         self: Arc<Self>,
         served: Served,
@@ -144,11 +145,11 @@ impl Daemon {
                     reason = controller.failed() => Some(reason.to_string()),
                     () = controller.store().is_too_hasty() => None,
                     reason = controller.store().left_behind() => {
-                        // A controller that is leaving hears the same, and needs no restart.
+                        // A controller that is leaving gets the same signal, and needs no restart.
                         if stop.run_until_cancelled(self.membership.lock()).await.is_none() {
                             return;
                         }
-                        tracing::error!(%reason, "this daemon starts again, and asks for its place");
+                        tracing::error!(%reason, "restarting the daemon to register with the cluster again");
                         self.begin_again.notify_one();
                         stop.cancelled().await;
                         return;
@@ -157,7 +158,8 @@ impl Daemon {
                 if let Some(reason) = &reason {
                     tracing::error!(
                         reason,
-                        "the controller of this host stopped: it restarts when its disk accepts writes. Containers and the agent continue"
+                        "the controller of this host stopped: it will restart once its disk accepts writes. \
+                         Containers and the agent keep running"
                     );
                     self.serve_member(&served, None);
                 } else {
@@ -167,7 +169,7 @@ impl Daemon {
                         return;
                     }
                 }
-                let told = reason.clone().unwrap_or_else(|| "it starts again".to_owned());
+                let told = reason.clone().unwrap_or_else(|| "it is restarting".to_owned());
                 self.set_controller(None, Some(told)).await;
                 controller.shutdown().await;
                 self.serve_member(&served, None);
@@ -189,20 +191,20 @@ impl Daemon {
                 Ok(Ok(())) => self.start_controller(&served.credentials).await.map_err(|error| chain(&error)),
                 Ok(Err(error)) => {
                     let directory = self.configuration.state_directory.display();
-                    Err(format!("{directory} does not take {} MiB: {error}", ROOM / 1024 / 1024))
+                    Err(format!("cannot write {} MiB to {directory}: {error}", ROOM / 1024 / 1024))
                 }
                 Err(error) => Err(error.to_string()),
             };
             match started {
                 Ok(controller) => {
-                    tracing::info!("the controller of this host runs again");
+                    tracing::info!("the controller of this host is running again");
                     self.set_controller(Some(Arc::clone(&controller)), None).await;
                     self.serve_member(&served, Some(&controller));
                     running = Some(controller);
                 }
                 Err(reason) => {
                     if failure.as_ref() != Some(&reason) {
-                        tracing::error!(reason, "the controller of this host does not start; trying again");
+                        tracing::error!(reason, "could not start the controller of this host; retrying");
                     }
                     self.set_controller(None, Some(reason.clone())).await;
                     failure = Some(reason);
@@ -213,7 +215,7 @@ impl Daemon {
     }
 }
 
-/// Whether a directory's disk takes what a controller writes first.
+/// Checks that a directory's disk has room for a controller's first writes.
 fn probe(directory: &Path) -> std::io::Result<()> {
     let mut file = tempfile::tempfile_in(directory)?;
     file.write_all(&vec![0xA5; ROOM])?;

@@ -1,4 +1,4 @@
-//! Connects engine, agent, controller and sockets. A failure here ends the process; containers continue.
+//! Wires up the engine, agent, controller and sockets. A failure here ends the process, but containers keep running.
 
 use std::error::Error;
 use std::fs::DirBuilder;
@@ -59,93 +59,91 @@ use crate::sharing;
 use crate::standing::Standing;
 use crate::switch::Switch;
 
-/// What ends the daemon, for the log.
+/// A fatal error, for the log.
 pub type Failure = Box<dyn Error + Send + Sync>;
 
-/// How the daemon ends.
+/// How the daemon exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ending {
-    /// It was told to.
+    /// It was asked to stop.
     Final,
-    /// It has another identity, and starts again with that.
+    /// Its identity changed, so it restarts.
     BeginAgain,
 }
 
-/// The Docker API, below the run directory.
+/// The Docker API socket in the run directory.
 const DOCKER_SOCKET: &str = "docker.sock";
-/// The same without changes, for programs that only look.
+/// The read-only Docker API socket.
 const READ_ONLY_SOCKET: &str = "docker-read-only.sock";
 
-/// Requests of Docker clients may finish in this time after the stop. `node demote` causes one itself.
+/// Grace period for Docker client requests at shutdown. `node demote` triggers a shutdown itself.
 const LAST_ANSWERS: Duration = Duration::from_millis(500);
-/// For background tasks, after they were cancelled.
+/// Timeout for background tasks to exit after cancellation.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One host's daemon.
 pub struct Daemon {
-    /// What it was told.
+    /// The effective configuration.
     pub configuration: Configuration,
-    /// One attempt to become a member at a time.
+    /// Serializes attempts to become a member.
     pub membership: Mutex<()>,
-    /// The container engine.
     pub engine: Engine,
-    /// Builds images with it.
     pub builder: Builder,
-    /// What the local socket answers.
+    /// The routes served on the local socket.
     pub local: Switch,
-    /// The requests of clients, on the local socket and from the network.
+    /// Tracks client requests, both local and from the network.
     pub drain: Drain,
     /// Why the last scheduled backup of the cluster failed.
     pub backup_failure: watch::Sender<Option<String>>,
-    /// The same, and the last success, for Prometheus.
+    /// The backup status and last success, for Prometheus.
     pub backup_metrics: crate::backups::BackupMetrics,
-    /// Who this host was in its cluster when the daemon started.
+    /// This host's cluster identity at daemon startup.
     known: Mutex<Option<Arc<NodeIdentity>>>,
-    /// Where it listens for other hosts as a member.
+    /// The address on which it listens for other hosts as a member.
     pub listen_address: watch::Sender<SocketAddr>,
-    /// Whether it has its place in the cluster yet.
+    /// Whether it has registered with the cluster yet.
     pub standing: watch::Sender<Standing>,
     member: Mutex<Option<Member>>,
     /// Changes when the controller of this host starts or stops.
     pub controller_changes: watch::Sender<()>,
-    /// What the agent of a member remembers.
+    /// The agent's persistent state, on a member.
     ledger: Mutex<Option<SharedLedger>>,
-    /// Ends everything.
+    /// Cancels everything.
     pub stop: CancellationToken,
-    /// What ends with it.
+    /// The tasks that end with `stop`.
     pub tasks: TaskTracker,
     /// Agent, controller and listeners for other hosts.
     pub member_tasks: MemberTasks,
-    /// Why the daemon must end, from whichever part of it cannot go on.
+    /// Any component reports a fatal error here to stop the daemon.
     pub fatal: mpsc::Sender<String>,
-    /// The identity of this host is another one: the daemon starts again.
+    /// Notified when this host's identity changes, which restarts the daemon.
     pub begin_again: Notify,
-    /// The time of this start, or of the last leave: `stack cluster leave` waits for a new value.
+    /// The time of this start, or of the last leave. `stack cluster leave` waits for a new value.
     pub started_at: watch::Sender<Timestamp>,
 }
 
 struct Member {
     credentials: Arc<Credentials>,
     controller: Option<Arc<Controller>>,
-    /// Why a host that is a controller has none now.
+    /// Why the controller is not running on a controller node.
     controller_failure: Option<String>,
-    /// Once the agent has begun.
+    /// Set once the agent has started.
     session: Option<Arc<Session>>,
     host: Option<Arc<EngineHost>>,
     loaded: Loaded,
 }
 
-/// Runs the daemon until it is told to end.
+/// Runs the daemon until it is asked to stop.
 ///
 /// # Errors
-/// What it cannot be without failed. The text says what and why.
+/// Fails if an essential component fails. The message says which one and why.
 pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     let make = |path: &Path, mode| {
         DirBuilder::new()
             .recursive(true)
             .mode(mode)
             .create(path)
-            .map_err(|error| format!("cannot make {}: {error}", path.display()))
+            .map_err(|error| format!("cannot create {}: {error}", path.display()))
     };
     make(&configuration.state_directory, 0o700)?;
     make(&configuration.run_directory, 0o755)?;
@@ -220,7 +218,7 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
         "stackd is ready"
     );
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::Ready]) {
-        tracing::debug!(%error, "no service manager waits for readiness");
+        tracing::debug!(%error, "no service manager is waiting for readiness");
     }
     let mut terminate = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::terminate())?;
     let mut interrupt = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::interrupt())?;
@@ -232,16 +230,16 @@ pub async fn run(configuration: Configuration) -> Result<Ending, Failure> {
     };
     let with_host = matches!(outcome, Ok(Ending::Final)) && host_end::is_under_way().await;
     if with_host {
-        tracing::info!("the host goes down, and containers with it");
+        tracing::info!("the host is shutting down; stopping containers");
         host_end::ask_for_time();
     } else {
-        tracing::info!("stackd ends; containers continue");
+        tracing::info!("stackd is stopping; containers keep running");
     }
     daemon.shut_down(with_host).await;
     outcome
 }
 
-/// Two daemons on one state directory would undo each other's work.
+/// Locks the state directory, because two daemons would undo each other's work.
 fn lock(directory: &Path) -> Result<nix::fcntl::Flock<std::fs::File>, Failure> {
     let path = directory.join("stackd.lock");
     let file = std::fs::OpenOptions::new()
@@ -251,22 +249,22 @@ fn lock(directory: &Path) -> Result<nix::fcntl::Flock<std::fs::File>, Failure> {
         .open(&path)
         .map_err(|error| format!("cannot open {}: {error}", path.display()))?;
     nix::fcntl::Flock::lock(file, nix::fcntl::FlockArg::LockExclusiveNonblock)
-        .map_err(|(_, error)| format!("another stackd uses {}: {error}", directory.display()).into())
+        .map_err(|(_, error)| format!("another stackd is using {}: {error}", directory.display()).into())
 }
 
 impl Daemon {
-    /// Who this host is in its cluster.
+    /// This host's cluster identity.
     pub async fn identity(&self) -> Option<Arc<NodeIdentity>> {
         let member = self.member.lock().await.as_ref().map(|member| member.credentials.identity());
         member.or(self.known.lock().await.clone())
     }
 
-    /// On a controller: Raft knows a leader.
+    /// On a controller, whether Raft knows a leader.
     pub async fn has_leader(&self) -> bool {
         self.controller().await.is_some_and(|controller| controller.store().leader().is_some())
     }
 
-    /// On a controller: this host counts as ready, by what this controller knows.
+    /// On a controller, whether its own state shows this host as ready.
     pub async fn is_ready(&self) -> bool {
         let Some(identity) = self.identity().await else { return false };
         let state = self.controller().await.map(|controller| controller.store().state());
@@ -274,7 +272,7 @@ impl Daemon {
         node.is_some_and(|node| node.readiness == Readiness::Ready)
     }
 
-    /// The controller's numbers, with what the settings say over the defaults.
+    /// The controller's tuning parameters, with the configuration applied over the defaults.
     pub fn tuning(&self) -> Tuning {
         let defaults = Tuning::default();
         Tuning {
@@ -285,7 +283,7 @@ impl Daemon {
         }
     }
 
-    /// Where other hosts reach this one. What the settings say now comes before what was said when it became a member.
+    /// The address advertised to other hosts. The current configuration overrides the address given when joining.
     pub fn address(&self, identity: &NodeIdentity) -> Option<SocketAddr> {
         let listen = *self.listen_address.borrow();
         let configured = description::configured_address(&self.configuration, listen).or(identity.address);
@@ -300,7 +298,7 @@ impl Daemon {
         Ok(())
     }
 
-    /// Puts the rules of the networks of this host back where somebody removes them.
+    /// Restores this host's firewall rules if another process removes them.
     fn keep_networks(&self) {
         let (engine, stop) = (self.engine.clone(), self.stop.clone());
         self.tasks.spawn(async move {
@@ -311,7 +309,7 @@ impl Daemon {
         });
     }
 
-    /// The agent's session with the leader, where this host is a member.
+    /// The agent's session with the leader, if this host is a member.
     pub async fn session(&self) -> Option<Arc<Session>> {
         self.member.lock().await.as_ref().and_then(|member| member.session.clone())
     }
@@ -333,7 +331,7 @@ impl Daemon {
             self.tasks.spawn(async move {
                 let server = axum::serve(DockerListener::new(listener), router);
                 let server = server.with_graceful_shutdown(stop.clone().cancelled_owned());
-                // Streams of logs and events may never end; when the daemon does, they do.
+                // Log and event streams may never end on their own, so end them at shutdown.
                 let ended = async {
                     stop.cancelled().await;
                     tokio::time::sleep(LAST_ANSWERS).await;
@@ -363,7 +361,7 @@ impl Daemon {
         self.member.lock().await.as_ref().and_then(|member| member.controller.clone())
     }
 
-    /// The controller was started, or cannot go on.
+    /// Records that the controller has started or failed.
     pub async fn set_controller(&self, controller: Option<Arc<Controller>>, failure: Option<String>) {
         if let Some(member) = self.member.lock().await.as_mut() {
             member.controller = controller;
@@ -372,7 +370,7 @@ impl Daemon {
         self.controller_changes.send_replace(());
     }
 
-    /// While the controller runs.
+    /// Available while the controller is running.
     pub async fn cluster_images(&self) -> Option<ClusterImages> {
         let member = self.member.lock().await;
         let Member { controller, loaded, .. } = member.as_ref()?;
@@ -383,29 +381,29 @@ impl Daemon {
         })
     }
 
-    /// Why this host, which is a controller, has none now.
+    /// Why the controller is not running on this controller node.
     pub async fn controller_failure(&self) -> Option<String> {
         self.member.lock().await.as_ref().and_then(|member| member.controller_failure.clone())
     }
 
-    /// Sets what the local socket answers for a member.
+    /// Sets the routes that a member serves on the local socket.
     pub fn set_local_routes(self: &Arc<Self>, member: Router, controller: Option<Router>) {
         self.local.set(membership::routes(self, member, controller));
     }
 
-    /// From now on this host is a member: it listens for the others, runs an agent, and a controller if it is one.
+    /// Makes this host a member: it listens for other hosts, and runs an agent and, if it has that role, a controller.
     pub async fn become_member(self: &Arc<Self>, identity: NodeIdentity, listener: TcpListener) -> Result<(), Failure> {
         let life = self.begin_life(&identity)?;
         self.begin_as(identity, life, listener).await
     }
 
-    /// From now on whoever connects waits for an answer, and is not refused.
+    /// Binds the cluster port, so that connections queue instead of being refused.
     pub async fn listen(&self) -> Result<TcpListener, Failure> {
         let listen = *self.listen_address.borrow();
         TcpListener::bind(listen).await.map_err(|error| format!("cannot listen on {listen}: {error}").into())
     }
 
-    /// The same, for a start of the daemon that the cluster knows of.
+    /// Like `become_member`, for a daemon incarnation that the cluster already knows.
     pub async fn begin_as(
         self: &Arc<Self>,
         identity: NodeIdentity,
@@ -479,7 +477,7 @@ impl Daemon {
             },
         };
         if let Some(reason) = &controller_failure {
-            tracing::error!(reason, "the controller of this host does not start; trying again");
+            tracing::error!(reason, "could not start the controller of this host; retrying");
         }
         self.serve_member(&served, controller.as_ref());
         let (router, twin) = (self.drain.wrap(served.network.router()), served.twin.clone());
@@ -512,7 +510,7 @@ impl Daemon {
         Ok(())
     }
 
-    #[expect(clippy::too_many_arguments, reason = "the parts of a member, each needed once")]
+    #[expect(clippy::too_many_arguments, reason = "each component of a member is passed once")]
     async fn start_agent(
         &self,
         identity: &NodeIdentity,
@@ -535,7 +533,7 @@ impl Daemon {
         let mut description = description::describe(&self.configuration);
         match self.engine.overlay().routes().await {
             Ok(routes) => description.routes = routes,
-            Err(error) => tracing::warn!(error = %chain(&error), "the host's routes are not known"),
+            Err(error) => tracing::warn!(error = %chain(&error), "could not read the host's routes"),
         }
         let address = life.address;
         match self.engine.overlay().mtu_of(address.ip()).await {
@@ -544,8 +542,8 @@ impl Daemon {
         }
         let able = tunnels.implementation().await;
         match &able {
-            Ok(by) => tracing::info!(?by, "this host can be on encrypted networks"),
-            Err(unable) => tracing::warn!("this host can be on no encrypted network: {unable}"),
+            Ok(by) => tracing::info!(?by, "this host supports encrypted networks"),
+            Err(unable) => tracing::warn!("this host does not support encrypted networks: {unable}"),
         }
         let keys = KeyRing::open(
             &self.configuration.state_directory,
@@ -593,7 +591,7 @@ impl Daemon {
         let directory = self.configuration.state_directory.clone();
         let mut controllers = identity.controllers.clone();
         if identity.raft_id.is_some() && !controllers.contains(&address) {
-            // It has moved, and may be the only one that knows.
+            // This controller's address has changed, and it may be the only one that knows.
             controllers.insert(0, address);
         }
         let config = SessionConfig {
@@ -608,7 +606,7 @@ impl Daemon {
             keep_controllers: Arc::new(move |controllers: &[SocketAddr]| {
                 let controllers = controllers.to_vec();
                 if let Err(error) = keeping.change(&directory, |identity| identity.controllers = controllers) {
-                    tracing::warn!(error = %chain(&error), "the controllers' addresses are not kept");
+                    tracing::warn!(error = %chain(&error), "could not save the controller addresses");
                 }
             }),
             life,
@@ -634,12 +632,12 @@ impl Daemon {
         Ok(())
     }
 
-    /// Stops agent and controller after the agent has given up its tasks, and removes the overlay networks and secrets of the
-    /// cluster. Returns whether all of it has stopped.
+    /// Stops the agent and controller once the agent has released its tasks, and removes the cluster's overlay networks
+    /// and secrets. Returns whether everything stopped.
     pub async fn stop_member(&self) -> bool {
         let has_stopped = self.member_tasks.stop(STOP_TIMEOUT).await;
         if let Some(controller) = self.controller().await {
-            self.set_controller(None, Some("this host leaves its cluster".to_owned())).await;
+            self.set_controller(None, Some("this host is leaving its cluster".to_owned())).await;
             controller.shutdown().await;
         }
         self.engine.leave_cluster();
@@ -647,7 +645,7 @@ impl Daemon {
         if let Some(host) = host
             && let Err(error) = host.apply_networks(&HostNetworks::default()).await
         {
-            tracing::warn!(?error, "overlay networks of the former cluster are still there");
+            tracing::warn!(?error, "could not remove the overlay networks of the previous cluster");
         }
         if let Some(ledger) = self.ledger.lock().await.take() {
             let files = Files::new(&self.configuration.run_directory);
@@ -656,7 +654,7 @@ impl Daemon {
         has_stopped
     }
 
-    /// After [`Self::stop_member`]: the daemon is like one that started outside a cluster.
+    /// Call after [`Self::stop_member`]. Resets the daemon to the state of one started outside a cluster.
     pub async fn become_standalone(self: &Arc<Self>) {
         *self.known.lock().await = None;
         *self.member.lock().await = None;
@@ -666,7 +664,7 @@ impl Daemon {
         self.started_at.send_replace(stack_api::clock::now());
     }
 
-    /// `with_host`: the containers end, too.
+    /// With `with_host`, containers are stopped too.
     async fn shut_down(&self, with_host: bool) {
         self.stop.cancel();
         self.member_tasks.token().cancel();
@@ -675,7 +673,7 @@ impl Daemon {
         let stopped =
             tokio::join!(self.member_tasks.stop(STOP_TIMEOUT), tokio::time::timeout(STOP_TIMEOUT, self.tasks.wait()));
         if !matches!(stopped, (true, Ok(()))) {
-            tracing::warn!("not everything has ended in time");
+            tracing::warn!("some tasks did not stop in time");
         }
         let controller = async {
             if let Some(controller) = member.and_then(|member| member.controller) {
@@ -693,7 +691,7 @@ impl Daemon {
     }
 }
 
-/// A socket that root and the group `stack`, if there is one, may open.
+/// Binds a socket that root and the `stack` group, if it exists, may open.
 fn bind_socket(path: &Path) -> Result<UnixListener, Failure> {
     let fail = |error: std::io::Error| format!("cannot listen on {}: {error}", path.display());
     match std::fs::remove_file(path) {

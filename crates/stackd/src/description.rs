@@ -1,4 +1,4 @@
-//! Status of this host when it joins and registers.
+//! The description of this host that is sent when it joins and registers.
 
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -7,7 +7,8 @@ use stack_model::NodeDescription;
 use crate::configuration::Configuration;
 use crate::listen_address::with_default_port;
 
-/// Reads it from the kernel. The host's routes are not among it: the engine knows which of them are its own.
+/// Reads the description from the kernel. Routes are not included, because only the engine knows which of them are its
+/// own.
 pub fn describe(configuration: &Configuration) -> NodeDescription {
     let name = nix::sys::utsname::uname().ok();
     let text = |value: Option<&std::ffi::OsStr>| value.map(|value| value.to_string_lossy().into_owned());
@@ -43,7 +44,8 @@ fn memory() -> Option<u64> {
     line.trim().strip_suffix(" kB")?.parse::<u64>().ok()?.checked_mul(1024)
 }
 
-/// `advertise` of the configuration. Its port follows `listen`, unless it differs on purpose, as behind NAT.
+/// The configured `advertise` address. Its port follows `listen` unless it was deliberately set differently, as behind
+/// NAT.
 pub fn configured_address(configuration: &Configuration, listen: SocketAddr) -> Option<SocketAddr> {
     let mut address = configuration.advertise?;
     if address.port() == configuration.listen.port() {
@@ -52,7 +54,8 @@ pub fn configured_address(configuration: &Configuration, listen: SocketAddr) -> 
     Some(address)
 }
 
-/// Where other hosts reach this one: as told, as listened on, the source of the default route, or the host's only address.
+/// The address to advertise. In order of preference: the explicit one, the listen address, the source address of the
+/// default route, or the host's only address.
 pub fn advertised(configuration: &Configuration, listen: SocketAddr, asked: Option<SocketAddr>) -> Option<SocketAddr> {
     if let Some(address) = asked.or_else(|| configured_address(configuration, listen)) {
         return Some(with_default_port(address, listen.port()));
@@ -64,7 +67,7 @@ pub fn advertised(configuration: &Configuration, listen: SocketAddr, asked: Opti
     Some(SocketAddr::new(address, listen.port()))
 }
 
-/// Bridges of containers do not count.
+/// Ignores container bridges.
 fn only_address(own_prefix: &str) -> Option<IpAddr> {
     let mut addresses = nix::ifaddrs::getifaddrs()
         .ok()?
@@ -76,7 +79,7 @@ fn only_address(own_prefix: &str) -> Option<IpAddr> {
 }
 
 fn default_route_source() -> Option<IpAddr> {
-    // Connecting a datagram socket sends nothing; it only asks the kernel for the route.
+    // Connecting a UDP socket sends nothing; it only makes the kernel select a route.
     let socket = UdpSocket::bind((std::net::Ipv4Addr::UNSPECIFIED, 0)).ok()?;
     socket.connect((std::net::Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
     let address = socket.local_addr().ok()?.ip();
@@ -84,7 +87,7 @@ fn default_route_source() -> Option<IpAddr> {
     usable.then_some(address)
 }
 
-/// Whether an address is one that this host has.
+/// Whether an address is assigned to this host.
 pub fn is_own(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }

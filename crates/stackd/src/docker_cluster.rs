@@ -31,7 +31,8 @@ impl SwarmHost {
     }
 }
 
-/// Waits for a state other than `last`, across restarts of the controller and changes of the cluster. `None`: the daemon has ended.
+/// Waits for a state other than `last`, across controller restarts and cluster changes. `None` once the daemon has
+/// stopped.
 async fn other_state(daemon: &Weak<Daemon>, last: &Weak<State>) -> Option<Arc<State>> {
     loop {
         let (mut changes, states) = {

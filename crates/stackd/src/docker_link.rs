@@ -1,23 +1,23 @@
-//! The place where programs look for Docker's socket.
+//! The symlink at the conventional path of Docker's socket.
 
 use std::io;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
-/// Links `link` to our socket if nothing is there. A host with Docker keeps Docker's socket.
+/// Links `link` to our socket if the path is free. A host that runs Docker keeps Docker's socket.
 pub fn offer(link: &Path, socket: &Path) {
     match make(link, socket) {
-        Ok(true) => tracing::info!(link = %link.display(), "the Docker API answers here, too"),
-        Ok(false) => tracing::info!(link = %link.display(), "another socket is here; it stays"),
-        Err(error) => tracing::warn!(link = %link.display(), %error, "the link to the Docker API cannot be made"),
+        Ok(true) => tracing::info!(link = %link.display(), "the Docker API is also available at this path"),
+        Ok(false) => tracing::info!(link = %link.display(), "another socket exists at this path; leaving it in place"),
+        Err(error) => tracing::warn!(link = %link.display(), %error, "could not create the link to the Docker API"),
     }
 }
 
-/// False: something else is there.
+/// Returns false if something else is at the path.
 fn make(link: &Path, socket: &Path) -> io::Result<bool> {
     match std::fs::read_link(link) {
         Ok(target) if target == socket => return Ok(true),
-        // It leads nowhere, for example to a daemon with another directory.
+        // A dangling symlink, for example from a daemon with a different run directory.
         Ok(_) if !link.exists() => std::fs::remove_file(link)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         // A container that mounted the missing socket left an empty directory.
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_free_place_is_taken() {
+    fn link_is_created_only_at_a_free_path() {
         let directory = tempfile::tempdir().unwrap();
         let (link, socket) = (directory.path().join("docker.sock"), directory.path().join("own.sock"));
         std::fs::write(&socket, "").unwrap();

@@ -16,7 +16,7 @@ struct Requests {
     is_paused: bool,
 }
 
-/// Counts the requests of clients, and can pause them.
+/// Counts client requests and can pause them.
 #[derive(Clone, Default)]
 pub struct Drain(Arc<watch::Sender<Requests>>);
 
@@ -27,12 +27,12 @@ pub struct Paused(Drain);
 pub struct InFlight(Drain);
 
 impl Drain {
-    /// Applies to the requests of operators and of the local socket. Other hosts retry by themselves, and Raft must not wait.
+    /// Applies to operator and local socket requests. Other hosts retry on their own, and Raft must not wait.
     pub fn wrap(&self, router: Router) -> Router {
         router.layer(from_fn_with_state(self.clone(), count))
     }
 
-    /// Returns when no request is in flight, or after `timeout`: a long poll does not finish.
+    /// Returns once no request is in flight, or after `timeout`, since a long poll does not finish.
     pub async fn pause(&self, timeout: Duration) -> Paused {
         self.0.send_modify(|requests| requests.is_paused = true);
         let paused = Paused(self.clone());
@@ -40,7 +40,8 @@ impl Drain {
         paused
     }
 
-    /// For a request that uses the controller without a router. It must not call a wrapped one: that could wait for the pause.
+    /// Admits a request that uses the controller without a router. It must not call a wrapped router, which could block
+    /// on the pause.
     pub async fn admit(&self) -> InFlight {
         let mut changes = self.0.subscribe();
         let enter = |requests: &mut Requests| {

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::Path;
 
-/// The name in `directory`, or a new one.
+/// Reads the id from `directory`, or generates a new one.
 pub fn read(directory: &Path) -> String {
     let path = directory.join("engine-id");
     if let Some(known) =
@@ -14,7 +14,7 @@ pub fn read(directory: &Path) -> String {
     let id = new_id(rand::random());
     let written = write(&path, &id);
     if let Err(error) = written {
-        tracing::warn!(path = %path.display(), %error, "the engine has another id after the next start");
+        tracing::warn!(path = %path.display(), %error, "could not save the engine id; it will change on the next start");
     }
     id
 }
@@ -23,7 +23,7 @@ fn write(path: &Path, id: &str) -> io::Result<()> {
     stack_durable::write(path, stack_durable::PUBLIC, format!("{id}\n").as_bytes())
 }
 
-/// As a random UUID is written (RFC 9562).
+/// Formats the bits as a random UUID (RFC 9562).
 fn new_id(bits: u128) -> String {
     let bits = bits & !(0xf << 76) & !(0x3 << 62) | 0x4 << 76 | 0x2 << 62;
     let text = format!("{bits:032x}");
@@ -36,7 +36,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_stays() {
+    fn id_is_persistent() {
         let directory = tempfile::tempdir().unwrap();
         let id = read(directory.path());
         assert_eq!(read(directory.path()), id);

@@ -1,5 +1,5 @@
-//! The format of the state directory. An older one is converted; the records of the earlier release are kept beside it until the
-//! upgrade is confirmed. A newer one is refused before anything changes.
+//! The format version of the state directory. An older format is converted, and the earlier release's records are kept
+//! until the upgrade is confirmed. A newer format is rejected before anything is changed.
 
 use std::fs::{self, File};
 use std::io::{self};
@@ -8,49 +8,38 @@ use std::path::{Path, PathBuf};
 use serde::{Deserialize, Serialize};
 use stack_model::FORMAT;
 
-/// Names the format in the state directory.
+/// The file that records the format version.
 const MARK: &str = "format.json";
-/// Has the records of earlier releases.
+/// The directory that holds the records of earlier releases.
 const KEPT: &str = "before-upgrade";
 
-/// The format of a state directory, and the release that wrote it last. Format 1 has no such file.
+/// The format of a state directory and the release that last wrote it. Format 1 has no such file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Mark {
     format: u32,
     release: String,
 }
 
-/// The state directory cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum FormatError {
-    /// A newer release wrote it.
     #[error(
-        "{path} has format {format}, written by stackd {release}. This release reads formats up to {FORMAT}, and changed nothing: install {release} or a later release"
+        "{path} has format {format}, written by stackd {release}. This release reads formats up to {FORMAT} and \
+         has changed nothing: install {release} or a later release"
     )]
     Newer {
         /// The state directory.
         path: PathBuf,
-        /// Its format.
         format: u32,
         /// The release that wrote it.
         release: String,
     },
-    /// The file with the format is damaged.
     #[error("cannot read the format in {path}")]
-    Damaged {
-        /// The file.
-        path: PathBuf,
-        /// The reason.
-        source: serde_json::Error,
-    },
-    /// The disk.
+    Damaged { path: PathBuf, source: serde_json::Error },
     #[error("cannot {action} {path}")]
     Disk {
-        /// The attempt, as a verb.
+        /// The failed operation, as a verb.
         action: &'static str,
-        /// The place.
         path: PathBuf,
-        /// The reason.
         source: io::Error,
     },
 }
@@ -60,10 +49,10 @@ fn disk(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> FormatEr
     move |source| FormatError::Disk { action, path, source }
 }
 
-/// Opens a state directory of this release or an earlier one.
+/// Opens a state directory from this or an earlier release.
 ///
 /// # Errors
-/// A newer release wrote it, or the disk fails.
+/// Fails if a newer release wrote it, or on an I/O error.
 pub fn open(directory: &Path) -> Result<(), FormatError> {
     let path = directory.join(MARK);
     let found: Option<Mark> = match fs::read(&path) {
@@ -85,7 +74,8 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
         tracing::info!(
             from = format,
             to = FORMAT,
-            "the state directory of {release} is opened; its records stay in {KEPT} until `stack cluster confirm-upgrade`"
+            "opened the state directory of {release}; its records are kept in {KEPT} until `stack cluster \
+             confirm-upgrade`"
         );
     }
     let mark = Mark { format: FORMAT, release: stack_program::VERSION.to_owned() };
@@ -96,7 +86,7 @@ pub fn open(directory: &Path) -> Result<(), FormatError> {
     written().map_err(disk("write", &path))
 }
 
-/// Copies the records of an earlier release: all but the data of containers, images and volumes.
+/// Copies an earlier release's records: everything except container, image and volume data.
 fn keep_records(directory: &Path, format: u32) -> Result<(), FormatError> {
     let kept = directory.join(KEPT);
     let (whole, partial) = (kept.join(format!("format-{format}")), kept.join("partial"));
@@ -116,7 +106,7 @@ fn keep_records(directory: &Path, format: u32) -> Result<(), FormatError> {
     copied().map_err(disk("keep the records of the earlier release in", &kept))
 }
 
-/// Pure. Whether something in a state directory is data, and no record.
+/// Pure. Whether a path in the state directory is bulk data instead of a record.
 fn is_data(path: &Path) -> bool {
     let mut parts = path.iter().filter_map(|part| part.to_str());
     match (parts.next(), parts.next(), parts.next()) {
@@ -147,10 +137,7 @@ fn copy(from: &Path, to: &Path, below: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes the records of earlier releases. False: there are none.
-///
-/// # Errors
-/// The disk fails.
+/// Removes the records of earlier releases. Returns false if there are none.
 pub fn confirm(directory: &Path) -> Result<bool, FormatError> {
     let kept = directory.join(KEPT);
     match fs::remove_dir_all(&kept) {

@@ -1,5 +1,5 @@
-//! Detects a shutdown of the host. Containers are then stopped in order; otherwise the system would send the same signal to all
-//! processes at once.
+//! Detects a host shutdown, so that containers can be stopped in order. Otherwise the system would signal all processes
+//! at once.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use tokio::process::Command;
 
-/// The longest that the host waits for a container's `pre_stop` commands, and then for its end.
+/// The maximum time that the host waits for a container's `pre_stop` commands, and then again for it to exit.
 pub const LONGEST_GRACE: Duration = Duration::from_secs(90);
-/// What all of that may take beyond its parts.
+/// Extra time on top of those waits.
 const MARGIN: Duration = Duration::from_secs(30);
-/// systemd answers in this time, or is not asked further.
+/// Timeout for querying systemd.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Whether systemd shuts the host down now. False where there is no systemd.
+/// Whether systemd is shutting down the host. False without systemd.
 pub async fn is_under_way() -> bool {
-    // As sd_booted(3) tells it.
+    // The same check as sd_booted(3).
     if !Path::new("/run/systemd/system").is_dir() {
         return false;
     }
@@ -27,23 +27,23 @@ pub async fn is_under_way() -> bool {
         .kill_on_drop(true)
         .output();
     match tokio::time::timeout(PATIENCE, asked).await {
-        // Its exit code is a failure for every state but `running`.
+        // Ignore the exit code, which is nonzero for every state except `running`.
         Ok(Ok(output)) => output.stdout.trim_ascii() == b"stopping",
         Ok(Err(error)) => {
-            tracing::warn!(%error, "systemd cannot be asked whether the host goes down");
+            tracing::warn!(%error, "could not ask systemd whether the host is shutting down");
             false
         }
         Err(_) => {
-            tracing::warn!("systemd does not say whether the host goes down");
+            tracing::warn!("timed out asking systemd whether the host is shutting down");
             false
         }
     }
 }
 
-/// Asks systemd to wait for the daemon for as long as its containers may take.
+/// Asks systemd to extend the stop timeout to cover stopping the containers.
 pub fn ask_for_time() {
     let micros = u32::try_from((LONGEST_GRACE * 2 + MARGIN).as_micros()).unwrap_or(u32::MAX);
     if let Err(error) = sd_notify::notify(&[sd_notify::NotifyState::ExtendTimeoutUsec(micros)]) {
-        tracing::debug!(%error, "no extension of the shutdown delay");
+        tracing::debug!(%error, "could not extend the shutdown timeout");
     }
 }

@@ -1,4 +1,5 @@
-//! The address on which a member listens for other hosts: `listen` of the configuration, or the one given at `init` or `join`.
+//! The address on which a member listens for other hosts: the configured `listen`, or the one given to `init` or
+//! `join`.
 
 use std::io::{self};
 use std::net::SocketAddr;
@@ -7,17 +8,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::configuration::Configuration;
 
-/// In the state directory, only while the two differ.
+/// A file in the state directory that exists only while the two differ.
 const FILE: &str = "listen.json";
 
 #[derive(Serialize, Deserialize)]
 struct Stored {
     listen: SocketAddr,
-    /// `listen` of the configuration at that time. A later change of it wins, so that a host can move.
+    /// The configured `listen` at that time. A later change to it takes precedence, so that a host can move.
     configured: SocketAddr,
 }
 
-/// The address of the present membership.
+/// The listen address of the current membership.
 pub fn load(configuration: &Configuration) -> Result<SocketAddr, String> {
     let path = configuration.state_directory.join(FILE);
     match std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Stored>(&bytes)?)) {
@@ -42,7 +43,7 @@ pub fn store(configuration: &Configuration, listen: SocketAddr) -> io::Result<()
     stack_durable::write(&directory.join(FILE), stack_durable::PRIVATE, &serde_json::to_vec(&stored)?)
 }
 
-/// Port 0 stands for `default`.
+/// Replaces port 0 with `default`.
 pub fn with_default_port(mut address: SocketAddr, default: u16) -> SocketAddr {
     if address.port() == 0 {
         address.set_port(default);

@@ -1,4 +1,4 @@
-//! `stackd`: the daemon of every host. It connects engine, agent, controller and sockets, and has no other logic.
+//! `stackd`: the daemon for every host. It only wires up the engine, agent, controller and sockets.
 
 mod backup_images;
 mod backups;
@@ -41,7 +41,7 @@ fn main() -> ExitCode {
     };
     memory::share_arenas();
     start_log(configuration.log_format);
-    // Few threads: the work is waiting, and every thread costs memory on every host.
+    // Use few threads, because the work is mostly I/O and every thread costs memory on every host.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = match runtime {
         Ok(runtime) => runtime,
@@ -54,13 +54,13 @@ fn main() -> ExitCode {
             fail(&begin_again())
         }
         Err(error) => {
-            tracing::error!(error = %daemon::chain(error.as_ref()), "stackd ends");
+            tracing::error!(error = %daemon::chain(error.as_ref()), "stackd is exiting");
             ExitCode::FAILURE
         }
     }
 }
 
-/// Replaces this process by a new start of the program. Returns only the reason why that failed.
+/// Re-executes this program. Returns only on failure.
 fn begin_again() -> std::io::Error {
     use std::os::unix::process::CommandExt as _;
     let program = std::env::current_exe().ok().filter(|path| path.exists());
@@ -73,7 +73,7 @@ fn begin_again() -> std::io::Error {
     command.args(arguments).exec()
 }
 
-/// `STACK_LOG` chooses what is written, as `tracing_subscriber` documents for `RUST_LOG`.
+/// `STACK_LOG` sets the log filter, with the syntax that `tracing_subscriber` documents for `RUST_LOG`.
 fn start_log(format: LogFormat) {
     let filter = EnvFilter::try_from_env("STACK_LOG").unwrap_or_else(|_| EnvFilter::new("info,openraft=error"));
     let log = tracing_subscriber::fmt().with_env_filter(filter).with_writer(std::io::stderr);
@@ -83,7 +83,7 @@ fn start_log(format: LogFormat) {
     }
 }
 
-#[allow(clippy::print_stderr, reason = "there is no log yet")]
+#[allow(clippy::print_stderr, reason = "logging is not set up yet")]
 fn fail(error: &dyn std::error::Error) -> ExitCode {
     eprintln!("error: {error}");
     ExitCode::from(2)

@@ -1,4 +1,5 @@
-//! The background tasks of a cluster member. They end with the membership, while the engine and the local sockets go on.
+//! The background tasks of a cluster member. They end with the membership, while the engine and local sockets keep
+//! running.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
@@ -13,12 +14,12 @@ pub struct MemberTasks {
 }
 
 impl MemberTasks {
-    /// Is cancelled when the present membership ends, or the daemon.
+    /// Cancelled when the current membership or the daemon ends.
     pub fn token(&self) -> CancellationToken {
         self.stop.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// `task` must end with [`Self::token`].
+    /// `task` must exit when [`Self::token`] is cancelled.
     pub fn spawn(&self, task: impl Future<Output: Send + 'static> + Send + 'static) {
         self.tracker.spawn(task);
     }

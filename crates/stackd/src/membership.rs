@@ -25,15 +25,14 @@ use crate::listen_address::{self, with_default_port};
 use crate::recovery;
 use crate::standing::Standing;
 
-/// Whoever asks while the daemon starts waits so long.
+/// How long a request waits while the daemon is starting.
 const START_PATIENCE: Duration = Duration::from_secs(5);
-/// A new member waits so long until Raft knows a leader.
+/// How long a new member waits for Raft to elect a leader.
 const LEADER_PATIENCE: Duration = Duration::from_secs(20);
-/// And the first node of a cluster so long until it is heard.
+/// How long the first node of a cluster waits to become ready.
 const READY_PATIENCE: Duration = Duration::from_secs(20);
 
-/// The routes of the local socket: those that every host has, those that a member has (its metrics), and a controller's
-/// where the host is one.
+/// The routes of the local socket: the common ones, a member's (its metrics), and a controller's if the host is one.
 pub fn routes(daemon: &Arc<Daemon>, member: Router, controller: Option<Router>) -> Router {
     let own = stack_routing::router([
         handle(operations::LOCAL, local),
@@ -51,13 +50,13 @@ pub fn routes(daemon: &Arc<Daemon>, member: Router, controller: Option<Router>) 
     }
 }
 
-/// The routes of a host without a controller: it says why it does not answer.
+/// The routes of a host without a controller, which explain why it cannot serve the request.
 pub fn without_controller(daemon: &Arc<Daemon>) -> Router {
     Router::new().fallback(not_a_controller).with_state(Arc::clone(daemon))
 }
 
-/// What a host that is no controller, or whose controller cannot go on now, says to everything else. While the daemon
-/// starts it is not known yet what the host is: whoever asks on the host itself waits for it.
+/// Fallback for a host that is not a controller or whose controller is down. During startup the host's role is not
+/// known yet, so local requests wait for it.
 async fn not_a_controller(State(daemon): State<Arc<Daemon>>, request: Request) -> Response {
     if *daemon.standing.borrow() == Standing::Starting && request.extensions().get() == Some(&Peer::LocalSocket) {
         let mut standing = daemon.standing.subscribe();
@@ -77,22 +76,21 @@ async fn why_no_controller(daemon: &Daemon) -> Failure {
                 .with_hint("try again in a moment; its log shows the progress");
         }
         Standing::Refused(reason) => {
-            return Failure::new(ErrorCode::NotController, format!("the cluster refuses this host: {reason}"));
+            return Failure::new(ErrorCode::NotController, format!("the cluster rejects this host: {reason}"));
         }
         Standing::Settled => {}
     }
     if let Some(reason) = daemon.controller_failure().await {
-        return Failure::new(
-            ErrorCode::NotController,
-            format!("the controller of this host does not run now: {reason}"),
-        )
-        .with_hint("it starts again by itself when that is mended; other controllers answer meanwhile");
+        return Failure::new(ErrorCode::NotController, format!("the controller of this host is not running: {reason}"))
+            .with_hint(
+                "it restarts automatically once that is fixed; other controllers serve requests in the meantime",
+            );
     }
     match daemon.identity().await {
-        None => Failure::new(ErrorCode::Conflict, "this host is in no cluster")
-            .with_hint("`stack cluster init` makes one, `stack cluster join` enters one"),
-        Some(_) => Failure::new(ErrorCode::NotController, "this host is a worker: only controllers answer this")
-            .with_hint("ask on a controller, or use a context (`stack context --help`)"),
+        None => Failure::new(ErrorCode::Conflict, "this host is not in a cluster")
+            .with_hint("create one with `stack cluster init`, or join one with `stack cluster join`"),
+        Some(_) => Failure::new(ErrorCode::NotController, "this host is a worker: only controllers serve this request")
+            .with_hint("run this on a controller, or use a context (`stack context --help`)"),
     }
 }
 
@@ -121,7 +119,7 @@ fn addresses(
     let bound = listen.map_or(configuration.listen, |asked| with_default_port(asked, configuration.listen.port()));
     let advertised = description::advertised(configuration, bound, advertise).ok_or_else(no_address)?;
     let reached = configuration.advertise.unwrap_or(advertised).ip();
-    // An address of another machine may be forwarded here.
+    // Another machine's address may be forwarded to this one.
     if listen.is_some() && !bound.ip().is_unspecified() && bound.ip() != reached && description::is_own(reached) {
         let message = format!("this host would advertise {reached}, but listen only on {bound}");
         return Err(
@@ -131,7 +129,7 @@ fn addresses(
     Ok((bound, advertised))
 }
 
-/// Comes before the identity is written, so that a port in use leaves the host outside a cluster.
+/// Called before the identity is written, so that a port conflict leaves the host outside the cluster.
 async fn bind(daemon: &Daemon, listen: SocketAddr) -> Result<TcpListener, Failure> {
     if let Some(identity) = daemon.identity().await {
         let error = BootstrapError::AlreadyMember { cluster_id: identity.cluster_id.clone() };
@@ -152,14 +150,14 @@ pub async fn bind_first(
 ) -> Result<(SocketAddr, TcpListener), Failure> {
     let (listen, address) = addresses(daemon, listen, advertise)?;
     if !description::is_own(address.ip()) {
-        return Err(Failure::new(ErrorCode::BadRequest, format!("{} is no address of this host", address.ip())));
+        return Err(Failure::new(ErrorCode::BadRequest, format!("{} is not an address of this host", address.ip())));
     }
     Ok((address, bind(daemon, listen).await?))
 }
 
 fn no_address() -> Failure {
-    Failure::new(ErrorCode::BadRequest, "it cannot be found out where other hosts reach this one")
-        .with_hint("say it: `--advertise ADDRESS:PORT`")
+    Failure::new(ErrorCode::BadRequest, "cannot determine the address at which other hosts reach this one")
+        .with_hint("specify it with `--advertise ADDRESS:PORT`")
 }
 
 pub async fn init(daemon: &Arc<Daemon>, request: InitRequest) -> Result<MemberView, Failure> {
@@ -181,7 +179,7 @@ pub async fn init(daemon: &Arc<Daemon>, request: InitRequest) -> Result<MemberVi
     begin_as_first(daemon, identity, listener).await
 }
 
-/// This host is the only controller of a new or restored cluster. It answers at once.
+/// Starts this host as the only controller of a new or restored cluster, ready to serve requests.
 pub async fn begin_as_first(
     daemon: &Arc<Daemon>,
     identity: NodeIdentity,
@@ -215,12 +213,12 @@ pub async fn join(daemon: &Arc<Daemon>, request: JoinClusterRequest) -> Result<M
         if let Some(session) = daemon.session().await
             && session.all_networks().await.is_ok()
         {
-            let message = format!("this host is in cluster {} already", former.cluster_id);
+            let message = format!("this host is already in cluster {}", former.cluster_id);
             return Err(
                 Failure::new(ErrorCode::Conflict, message).with_hint("`stack cluster leave` ends its membership")
             );
         }
-        // A member of the same cluster, which was recovered or restored without it.
+        // A member of the same cluster, which was recovered or restored without this host.
         if let Some(identity) = join_again(directory, &former, &target).await.map_err(join_failure)? {
             daemon.begin_again.notify_one();
             return Ok(member_view(&identity));
@@ -254,8 +252,8 @@ fn join_failure(error: JoinClusterError) -> Failure {
     Failure::new(code, chain(&error))
 }
 
-/// A cluster that was just made or joined answers at once: its first leader is waited for. Not finding one in time is no
-/// failure of the membership.
+/// Waits for the first leader, so that a newly created or joined cluster can serve requests immediately. A timeout does
+/// not fail the membership.
 async fn wait_for_leader(daemon: &Daemon) {
     let until = Instant::now() + LEADER_PATIENCE;
     while !daemon.has_leader().await && Instant::now() < until {
@@ -263,8 +261,8 @@ async fn wait_for_leader(daemon: &Daemon) {
     }
 }
 
-/// A new cluster takes images at once: its only node is heard before the answer. That it is not in time is no failure of
-/// the membership either.
+/// Waits until the only node is ready, so that a new cluster accepts images immediately. A timeout does not fail the
+/// membership.
 async fn wait_until_ready(daemon: &Daemon) {
     let until = Instant::now() + READY_PATIENCE;
     while !daemon.is_ready().await && Instant::now() < until {

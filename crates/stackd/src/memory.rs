@@ -1,24 +1,24 @@
-//! Returns free memory to the system after large work.
+//! Returns free memory to the OS after memory-heavy work.
 //!
-//! glibc keeps freed memory in arenas for each thread, so a daemon would otherwise stay at its largest size.
+//! glibc keeps freed memory in per-thread arenas, so the daemon would otherwise stay at its peak size.
 
 use std::time::Duration;
 
 use tokio_util::sync::CancellationToken;
 
-/// How often it is looked.
+/// Interval between checks.
 const PERIOD: Duration = Duration::from_secs(10);
-/// The bytes that may be kept for the next work beyond those of the last time.
+/// How much free memory may accumulate since the last trim.
 const KEPT: usize = 8 << 20;
-/// Few threads work at once, and what one arena has no other can use.
+/// Few threads are active at once, and free memory in one arena cannot be used by another.
 const ARENAS: i32 = 2;
 
-/// Pure. What was free when memory was given back last, or less if some of it was used since: that is what takes no memory.
+/// Pure. The free memory at the last trim, or less if some has been reused since. This much is not resident.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Given(usize);
 
 impl Given {
-    /// Whether so much has become free since that it should be given back.
+    /// Whether enough memory has been freed since then to trim again.
     fn is_due(&mut self, free: usize) -> bool {
         self.0 = self.0.min(free);
         let is_due = free - self.0 > KEPT;
@@ -29,14 +29,14 @@ impl Given {
     }
 }
 
-/// Has all threads share a few arenas. To be called before there are threads.
+/// Limits the number of arenas. Call it before spawning threads.
 #[cfg(target_env = "gnu")]
 pub fn share_arenas() {
-    // SAFETY: it sets a number, and there is no other thread.
+    // SAFETY: this only sets an integer parameter, and no other thread exists yet.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, ARENAS) };
 }
 
-/// Gives back what work has left, until `stop`.
+/// Periodically returns free memory to the OS, until `stop`.
 #[cfg(target_env = "gnu")]
 pub async fn give_back(stop: CancellationToken) {
     let mut given = Given::default();
@@ -45,21 +45,21 @@ pub async fn give_back(stop: CancellationToken) {
             () = stop.cancelled() => return,
             () = tokio::time::sleep(PERIOD) => {}
         }
-        // SAFETY: it reads numbers, under the allocator's own locks.
+        // SAFETY: this only reads statistics, under the allocator's own locks.
         let free = unsafe { libc::mallinfo() }.fordblks;
-        // The field is narrower than the number: above 2 GiB it is negative.
+        // The field is a signed 32-bit integer, so it is negative above 2 GiB.
         if given.is_due(usize::try_from(free.cast_unsigned()).unwrap_or_default()) {
-            // SAFETY: it gives back pages that nothing is in, under the allocator's own locks.
+            // SAFETY: this only releases unused pages, under the allocator's own locks.
             let _ = tokio::task::spawn_blocking(|| unsafe { libc::malloc_trim(0) }).await;
         }
     }
 }
 
-/// Another C library has other habits.
+/// A no-op for C libraries other than glibc.
 #[cfg(not(target_env = "gnu"))]
 pub fn share_arenas() {}
 
-/// Another C library has other habits.
+/// A no-op for C libraries other than glibc.
 #[cfg(not(target_env = "gnu"))]
 pub async fn give_back(stop: CancellationToken) {
     stop.cancelled().await;
@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memory_is_given_back_once_after_each_large_work() {
+    fn memory_is_trimmed_once_after_each_peak() {
         let mut given = Given::default();
         let seen = [1, 5, 60, 60, 61, 20, 22, 60, 60].map(|megabytes| given.is_due(megabytes << 20));
         assert_eq!(seen, [false, false, true, false, false, false, false, true, false]);

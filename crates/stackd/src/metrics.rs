@@ -12,10 +12,10 @@ use stack_controller::controller::Controller;
 use stack_controller::service::Failure;
 use stack_routing::handle;
 
-/// What ends a document in this format.
+/// The terminator of a document in this format.
 const END: &str = "# EOF\n";
 
-/// The route, to be guarded by the caller.
+/// The metrics route. The caller must add authorization.
 pub fn route(registry: Arc<Registry>, controller: Option<Arc<Controller>>) -> Router {
     let answer = move || {
         let (registry, controller) = (Arc::clone(&registry), controller.clone());
@@ -25,7 +25,7 @@ pub fn route(registry: Arc<Registry>, controller: Option<Arc<Controller>>) -> Ro
 }
 
 fn render(registry: &Registry, controller: Option<&Controller>) -> Result<Response, Failure> {
-    let failed = |error| Failure::new(ErrorCode::Internal, format!("the metrics cannot be written: {error}"));
+    let failed = |error| Failure::new(ErrorCode::Internal, format!("cannot encode the metrics: {error}"));
     let mut text = String::new();
     encode(&mut text, registry).map_err(failed)?;
     if let Some(controller) = controller {

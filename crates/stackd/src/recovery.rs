@@ -1,4 +1,4 @@
-//! Routes of the local socket for the loss of controllers, for backups, and for the end of the membership.
+//! Local socket routes for disaster recovery, backups and leaving the cluster.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,9 +24,9 @@ use crate::description;
 use crate::format;
 use crate::membership::{begin_as_first, bind_first, member_view};
 
-/// The agent has this long to end the tasks of a host that leaves. Then they are killed.
+/// How long the agent has to stop the tasks of a leaving host before they are killed.
 const END_OF_TASKS: Duration = Duration::from_secs(60);
-/// A controller that leaves waits so long until the others can decide without it.
+/// How long a leaving controller waits for the others to have a quorum without it.
 const RELEASE: Duration = Duration::from_secs(15);
 
 pub fn routes() -> Router<Arc<Daemon>> {
@@ -49,8 +49,8 @@ async fn controller(daemon: &Daemon) -> Result<Arc<Controller>, Failure> {
         return Ok(controller);
     }
     let message = match (daemon.identity().await, daemon.controller_failure().await) {
-        (None, _) => "this host is in no cluster".to_owned(),
-        (Some(_), Some(reason)) => format!("the controller of this host does not run: {reason}"),
+        (None, _) => "this host is not in a cluster".to_owned(),
+        (Some(_), Some(reason)) => format!("the controller of this host is not running: {reason}"),
         (Some(_), None) => "this host has no controller".to_owned(),
     };
     Err(Failure::new(ErrorCode::Conflict, message)
@@ -85,20 +85,17 @@ async fn recover(State(daemon): State<Arc<Daemon>>) -> Result<Json<MemberView>, 
     let _one_at_a_time = daemon.membership.lock().await;
     let controller = controller(&daemon).await?;
     if controller.store().is_in_touch() {
-        return Err(Failure::new(
-            ErrorCode::Conflict,
-            "a majority of the controllers works: there is nothing to recover",
-        ));
+        return Err(Failure::new(ErrorCode::Conflict, "the controllers have a quorum: there is nothing to recover"));
     }
     let identity =
-        daemon.identity().await.ok_or_else(|| Failure::new(ErrorCode::Conflict, "this host is in no cluster"))?;
+        daemon.identity().await.ok_or_else(|| Failure::new(ErrorCode::Conflict, "this host is not in a cluster"))?;
     let address =
         daemon.address(&identity).ok_or_else(|| Failure::new(ErrorCode::Conflict, "set `advertise` in stackd.toml"))?;
-    tracing::warn!("this controller goes on alone: the others lose their place");
+    tracing::warn!("this controller continues alone: the others are removed from the cluster");
     daemon.set_controller(None, Some("the cluster is being recovered".to_owned())).await;
     controller.shutdown().await;
     let recovered = go_on_alone(&daemon.configuration.state_directory, &identity, address).await;
-    // With its new state, or with the former one.
+    // Restart with the new state, or with the previous one on failure.
     daemon.begin_again.notify_one();
     Ok(Json(member_view(&recovered.map_err(|error| internal(&error))?)))
 }
@@ -119,14 +116,14 @@ async fn restore(
 }
 
 pub async fn leave(daemon: &Arc<Daemon>, request: LeaveRequest) -> Result<(), Failure> {
-    // On a task of its own: a client that goes away must not leave half a member behind.
+    // Spawn a task, so that a disconnecting client cannot leave the host half removed.
     daemon.tasks.spawn(leave_cluster(Arc::clone(daemon), request)).await.map_err(|error| internal(&error))?
 }
 
 async fn leave_cluster(daemon: Arc<Daemon>, request: LeaveRequest) -> Result<(), Failure> {
     let _one_at_a_time = daemon.membership.lock().await;
     let Some(identity) = daemon.identity().await else {
-        return Err(Failure::new(ErrorCode::Conflict, "this host is in no cluster"));
+        return Err(Failure::new(ErrorCode::Conflict, "this host is not in a cluster"));
     };
     let session = daemon.session().await;
     let asked = match session {
@@ -134,30 +131,33 @@ async fn leave_cluster(daemon: Arc<Daemon>, request: LeaveRequest) -> Result<(),
             Some(body) => Failure::new(body.code, body.message.clone()),
             None => Failure::new(ErrorCode::Unavailable, full_text(&error)),
         }),
-        None => Err(Failure::new(ErrorCode::Unavailable, "the cluster does not take this host, and is not told")),
+        None => Err(Failure::new(ErrorCode::Unavailable, "the cluster has rejected this host, so it is not notified")),
     };
     let is_known = asked.is_ok();
     match asked {
         Ok(()) => {}
         Err(failure) if request.force => {
-            tracing::warn!(reason = failure.0.message, "this host leaves without the consent of its cluster");
+            tracing::warn!(reason = failure.0.message, "this host is leaving without the cluster's approval");
         }
         Err(failure) => {
-            let hint = "`stack node drain` moves its tasks away. `--force` leaves all the same";
+            let hint = "`stack node drain` moves its tasks away. `--force` leaves anyway";
             return Err(failure.with_hint(hint));
         }
     }
     end_membership(&daemon, &identity, is_known).await
 }
 
-/// A controller removed this host, and says so.
+/// Handles a controller's notification that this host was removed.
 pub async fn removed(State(daemon): State<Arc<Daemon>>) -> Json<()> {
     let leaving = Arc::clone(&daemon);
     daemon.tasks.spawn(async move {
         let _one_at_a_time = leaving.membership.lock().await;
         let Some(identity) = leaving.identity().await else { return };
         if let Err(failure) = end_membership(&leaving, &identity, true).await {
-            tracing::error!(reason = failure.0.message, "this host was removed from its cluster, and cannot leave it");
+            tracing::error!(
+                reason = failure.0.message,
+                "this host was removed from its cluster, but could not leave it"
+            );
         }
     });
     Json(())
@@ -168,7 +168,7 @@ pub async fn confirm_upgrade(State(daemon): State<Arc<Daemon>>) -> Result<Json<b
     format::confirm(&daemon.configuration.state_directory).map(Json).map_err(|error| internal(&error))
 }
 
-/// Ends the tasks and the controller of this host, and forgets its cluster. `is_known`: the cluster lets it go.
+/// Stops this host's tasks and controller, and forgets its cluster. `is_known` means that the cluster has agreed.
 async fn end_membership(daemon: &Arc<Daemon>, identity: &NodeIdentity, is_known: bool) -> Result<(), Failure> {
     if is_known {
         wait_for_release(daemon, identity).await;
@@ -183,15 +183,15 @@ async fn end_membership(daemon: &Arc<Daemon>, identity: &NodeIdentity, is_known:
     if has_stopped && forgotten.is_ok() {
         daemon.become_standalone().await;
     } else {
-        tracing::warn!("the membership did not end cleanly: the daemon starts again");
+        tracing::warn!("the membership did not end cleanly: restarting the daemon");
         daemon.begin_again.notify_one();
     }
     forgotten.map_err(|error| internal(&error))?;
-    tracing::info!(cluster = identity.cluster_id, "this host left its cluster; its volumes and images stay");
+    tracing::info!(cluster = identity.cluster_id, "this host left its cluster; its volumes and images are kept");
     Ok(())
 }
 
-/// Waits until Raft has let the controller of this host go: the others may need its vote for that.
+/// Waits until Raft has removed this host's controller, since the others may need its vote for that.
 async fn wait_for_release(daemon: &Daemon, identity: &NodeIdentity) {
     let (Some(controller), Some(raft_id)) = (daemon.controller().await, identity.raft_id) else { return };
     let until = Instant::now() + RELEASE;
@@ -204,7 +204,7 @@ fn task_containers(daemon: &Daemon) -> impl Iterator<Item = Container> {
     daemon.engine.list().into_iter().filter(|container| container.labels.contains_key(TASK_LABEL))
 }
 
-/// Waits until the agent has ended the containers of tasks.
+/// Waits until the agent has stopped the task containers.
 async fn wait_for_tasks(daemon: &Daemon) {
     let until = Instant::now() + END_OF_TASKS;
     let has_agent = daemon.session().await.is_some();
@@ -217,7 +217,7 @@ async fn remove_tasks(daemon: &Daemon) {
     for container in task_containers(daemon) {
         let options = RemoveOptions { force: true, volumes: false };
         if let Err(error) = daemon.engine.remove(&container.id, options).await {
-            tracing::warn!(container = %container.id, error = %chain(&error), "the container of a former task is still there");
+            tracing::warn!(container = %container.id, error = %chain(&error), "could not remove the container of a previous task");
         }
     }
 }

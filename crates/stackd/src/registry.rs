@@ -1,4 +1,4 @@
-//! The registry of this host: the cluster as its catalogue, and its certificate.
+//! This host's registry: the cluster-backed catalogue, and the TLS certificate.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -27,22 +27,22 @@ use tower::ServiceExt as _;
 use crate::configuration::RegistryServer;
 use crate::daemon::{Failure, chain};
 
-/// After a failure the host asks for its certificate again in this time.
+/// Retry delay for requesting the certificate.
 const RETRY: Duration = Duration::from_secs(2);
-/// The certificate is replaced this often; it is valid for longer.
+/// Certificate renewal interval. The certificate is valid for longer.
 const RENEWED: Duration = Duration::from_secs(24 * 3600);
 
-/// The files of `registry_certificate` are read this often, to follow renewals.
+/// Interval for rereading the `registry_certificate` files, to pick up renewals.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 
-/// The names and tags of the cluster, and the content of its hosts.
+/// The cluster's image names and tags, and the content on its hosts.
 pub struct ClusterCatalogue {
     images: ImageStore,
     loaded: Loaded,
 }
 
 fn unexpected(answer: &RegistryAnswer) -> CatalogueError {
-    CatalogueError::Unavailable(format!("the cluster answered {answer:?}"))
+    CatalogueError::Unavailable(format!("unexpected response from the cluster: {answer:?}"))
 }
 
 fn found(manifest: KnownManifest) -> Found {
@@ -50,7 +50,6 @@ fn found(manifest: KnownManifest) -> Found {
 }
 
 impl ClusterCatalogue {
-    /// Of the cluster that `loaded` speaks to.
     pub const fn new(images: ImageStore, loaded: Loaded) -> Self {
         Self { images, loaded }
     }
@@ -68,7 +67,7 @@ impl ClusterCatalogue {
         })
     }
 
-    /// Asks about each name that a repository can have, until there is an answer.
+    /// Tries each possible name of a repository until one matches.
     async fn first(
         &self,
         path: &str,
@@ -83,7 +82,7 @@ impl ClusterCatalogue {
         Ok(None)
     }
 
-    /// A host with a blob or manifest, and the manifest that it belongs to.
+    /// Finds a host that has a blob or manifest, and the manifest it belongs to.
     async fn locate(
         &self,
         digest: &Digest,
@@ -96,7 +95,7 @@ impl ClusterCatalogue {
         }
     }
 
-    /// Gets the parts of a manifest that only other hosts have: a push does not send them again.
+    /// Fetches the parts of a manifest that only other hosts have, because a push does not upload them again.
     async fn complete(&self, digest: &Digest, summary: &ManifestSummary) -> Result<(), CatalogueError> {
         let blobs = content(digest, summary);
         let failed = |error: &(dyn std::error::Error + 'static)| CatalogueError::Unavailable(chain(error));
@@ -111,7 +110,7 @@ impl ClusterCatalogue {
     }
 }
 
-/// The first bytes of a stream.
+/// Truncates a stream.
 fn limited(
     stream: BoxStream<'static, std::io::Result<Bytes>>,
     most: u64,
@@ -210,7 +209,7 @@ impl Catalogue for ClusterCatalogue {
 
     fn blob_bytes<'a>(&'a self, digest: &'a Digest) -> BoxFuture<'a, Result<Option<u64>, CatalogueError>> {
         async move {
-            // A client does not push a blob that the registry claims.
+            // Claim only blobs that can be served, because a client skips pushing those.
             let can_send = |host: bool| host || self.images.blob_bytes(digest).is_some();
             Ok(self.locate(digest, &[]).await?.filter(|(.., host)| can_send(host.is_some())).map(|(bytes, ..)| bytes))
         }
@@ -225,7 +224,7 @@ impl Catalogue for ClusterCatalogue {
         mirrored: bool,
     ) -> BoxFuture<'a, Result<(), CatalogueError>> {
         async move {
-            let refused = || CatalogueError::Refused(format!("`{repository}` cannot be the name of an image"));
+            let refused = || CatalogueError::Refused(format!("`{repository}` is not a valid image name"));
             let repository = match mirrored {
                 true => mirrored_name(repository),
                 false => names_of_path(repository).into_iter().next().ok_or_else(refused)?,
@@ -270,7 +269,7 @@ impl Catalogue for ClusterCatalogue {
         async move {
             let mut passed = Vec::new();
             loop {
-                let missing = || CatalogueError::Unavailable(format!("no host that answers has {digest}"));
+                let missing = || CatalogueError::Unavailable(format!("no reachable host has {digest}"));
                 let (bytes, image, host) = self.locate(digest, &passed).await?.ok_or_else(missing)?;
                 let host = host.ok_or_else(missing)?;
                 let Range { start, end } = range.clone().unwrap_or(0..bytes);
@@ -278,7 +277,7 @@ impl Catalogue for ClusterCatalogue {
                 match self.loaded.sharing().read_from(host, &wanted, start).await {
                     Ok(stream) => return Ok(limited(stream, end.saturating_sub(start))),
                     Err(error) => {
-                        tracing::warn!(%error, node = %host.0, %digest, "a host does not send content for the registry");
+                        tracing::warn!(%error, node = %host.0, %digest, "could not fetch registry content from a host");
                         passed.push(host.0);
                     }
                 }
@@ -295,7 +294,7 @@ fn parts(target: &Target) -> (Option<String>, Option<Digest>) {
     }
 }
 
-/// The registry's interface for operators, whose certificate the caller has checked: on the port of the cluster.
+/// The registry API for operators on the cluster port. The caller must have verified their certificate.
 pub fn for_operators(registry: &Registry) -> Router {
     let router = registry.router().layer(axum::Extension(Access::Write));
     let answer = move |OriginalUri(address): OriginalUri, mut request: Request| {
@@ -308,14 +307,14 @@ pub fn for_operators(registry: &Registry) -> Router {
             }
         }
     };
-    // Nested, and no wildcard route: a wildcard's parameter would be one too many for the handlers behind it.
+    // Nest instead of using a wildcard route, whose extra path parameter would break the inner handlers.
     Router::new().nest_service("/v2", any(answer))
 }
 
-/// Listens for clients of the registry until told to stop.
+/// Serves registry clients until cancelled.
 ///
 /// # Errors
-/// The address is taken, or the certificate cannot be used.
+/// Fails if the address is in use or the certificate is unusable.
 pub async fn listen(
     registry: Registry,
     settings: &RegistryServer,
@@ -330,7 +329,7 @@ pub async fn listen(
         pem.as_ref().map(|(certificate, key)| credentials.registry_config(certificate, key)).transpose()?.map(Arc::new);
     let listener = tokio::net::TcpListener::bind(address).await;
     let listener = listener.map_err(|error| format!("the registry cannot listen on {address}: {error}"))?;
-    tracing::info!(%address, "the registry listens");
+    tracing::info!(%address, "the registry is listening");
     Ok(async move {
         let first = match given {
             Some(config) => config,
@@ -372,7 +371,7 @@ pub async fn listen(
     .right_future())
 }
 
-/// The names that clients use for the registry, if it has a certificate of the operator's.
+/// The names that clients use for the registry, if it has an operator-provided certificate.
 pub fn certificate_names(settings: &RegistryServer) -> Vec<String> {
     let pem = settings.certificate.as_ref().and_then(|(certificate, _)| std::fs::read(certificate).ok());
     pem.and_then(|pem| server_names(&pem)).unwrap_or_default()
@@ -388,7 +387,7 @@ fn read_pem((certificate, key): &(PathBuf, PathBuf)) -> Pem {
     Ok((read(certificate)?, read(key)?))
 }
 
-/// Waits until the files have another valid pair. A renewal writes them one after the other.
+/// Waits until the files contain a new valid pair. A renewal writes them one at a time.
 async fn reloaded(credentials: &Credentials, files: &(PathBuf, PathBuf), last: &mut Pem) -> Arc<rustls::ServerConfig> {
     loop {
         tokio::time::sleep(RELOAD_INTERVAL).await;
@@ -401,12 +400,12 @@ async fn reloaded(credentials: &Credentials, files: &(PathBuf, PathBuf), last: &
             credentials.registry_config(&certificate, &key).map_err(|error| chain(&error))
         }) {
             Ok(config) => return Arc::new(config),
-            Err(error) => tracing::warn!(error, "the new `registry_certificate` is unusable: the former one stays"),
+            Err(error) => tracing::warn!(error, "the new `registry_certificate` is unusable: keeping the previous one"),
         }
     }
 }
 
-/// Asks the cluster for a certificate until it gives one.
+/// Requests a certificate from the cluster, retrying until it succeeds.
 async fn certified(credentials: &Credentials, loaded: &Loaded) -> Arc<rustls::ServerConfig> {
     loop {
         match certify(credentials, loaded).await {
@@ -424,7 +423,7 @@ async fn certify(credentials: &Credentials, loaded: &Loaded) -> Result<rustls::S
         Ok(RegistryAnswer::Certificate { certificate }) => {
             credentials.registry_config(&certificate, &key).map_err(|error| chain(&error))
         }
-        Ok(other) => Err(format!("the cluster answered {other:?}")),
+        Ok(other) => Err(format!("unexpected response from the cluster: {other:?}")),
         Err(error) => Err(chain(&error)),
     }
 }

@@ -10,7 +10,7 @@ use stack_model::{Digest, RegistryCredential};
 
 use crate::daemon::chain;
 
-/// The most bytes of a document with signatures.
+/// Maximum size of a signature document.
 const DOCUMENT_LIMIT: u64 = 4 << 20;
 
 /// The engine as a resolver.
@@ -59,7 +59,7 @@ impl ImageResolver for EngineResolver {
     fn read_kept(&self, KeptContent { manifest, content }: KeptContent) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         async move {
             let images = self.0.images();
-            // Nothing may remove it between its arrival and this.
+            // Lease the blob, so that it cannot be collected between download and read.
             let mut lease = images.lease_blobs();
             lease.add(&content);
             if images.blob_bytes(&content).is_none() {

@@ -1,4 +1,5 @@
-//! Follows a promotion or demotion of this host: it gets another identity, and the daemon starts again. Containers continue.
+//! Follows a promotion or demotion of this host: it gets a new identity and the daemon restarts. Containers keep
+//! running.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,16 +11,16 @@ use stack_controller::identity::{Credentials, authority};
 
 use crate::daemon::{Daemon, Failure, chain};
 
-/// The time between two attempts.
+/// Delay between attempts.
 const PAUSE: Duration = Duration::from_secs(1);
 
 impl Daemon {
-    /// Returns when this host has another role.
+    /// Returns once this host's role has changed.
     pub async fn follow_role(self: Arc<Self>, credentials: Arc<Credentials>) {
         let Some(session) = self.session().await else { return };
         let own = Seat { raft_id: credentials.identity().raft_id };
         if own.raft_id.is_none() {
-            // After a crash in a demotion.
+            // Clean up after a crash during a demotion.
             self.drop_replicated_state();
         }
         let mut told = String::new();
@@ -28,7 +29,7 @@ impl Daemon {
             match self.take_role(&session, &credentials, own).await.map_err(|error| chain(error.as_ref())) {
                 Ok(true) => return self.begin_again.notify_one(),
                 Err(reason) if reason != told => {
-                    tracing::info!(reason, "this host cannot take its new role yet");
+                    tracing::info!(reason, "this host cannot assume its new role yet");
                     told = reason;
                 }
                 Ok(false) | Err(_) => {}
@@ -37,7 +38,7 @@ impl Daemon {
         }
     }
 
-    /// False: a majority does not confirm the change.
+    /// Returns false if no quorum confirms the change.
     async fn take_role(&self, session: &Session, credentials: &Credentials, own: Seat) -> Result<bool, Failure> {
         let _one_at_a_time = self.membership.lock().await;
         let (key, request) = authority::new_key()?;
@@ -49,19 +50,19 @@ impl Daemon {
             (identity.role, identity.raft_id) = (answer.role, answer.seat.raft_id);
             (identity.certificate, identity.key) = (answer.certificate, key.to_string());
         })?;
-        tracing::info!(role = answer.role.as_str(), "this host has a new role: the daemon starts again");
+        tracing::info!(role = answer.role.as_str(), "this host has a new role: restarting the daemon");
         if let Some(controller) = self.controller().await {
-            self.set_controller(None, Some("this host changes its role".to_owned())).await;
+            self.set_controller(None, Some("this host is changing its role".to_owned())).await;
             controller.shutdown().await;
         }
         self.drop_replicated_state();
         Ok(true)
     }
 
-    /// The log of a former controller has all secrets of the cluster.
+    /// Deletes the Raft log of a demoted controller, because it contains all cluster secrets.
     fn drop_replicated_state(&self) {
         if let Err(error) = remove_leftovers(&self.configuration.state_directory) {
-            tracing::warn!(%error, "the raft log of this former controller is still there");
+            tracing::warn!(%error, "could not remove the Raft log of this demoted controller");
         }
     }
 }

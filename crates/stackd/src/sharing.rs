@@ -1,4 +1,4 @@
-//! Connects the exchange of images between hosts with certificates and connections.
+//! Provides the certificates and connections for image exchange between hosts.
 
 use std::io;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use stack_agent::sharing::{Asker, OpenHost};
 use stack_controller::identity::{Credentials, CredentialsError, Peer};
 use stack_controller::mesh::Mesh;
 
-/// The way to the images of other hosts. `None`: switched off.
+/// The client for other hosts' images. `None` if sharing is disabled.
 pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenHost>, CredentialsError> {
     if !is_on {
         return Ok(None);
@@ -27,7 +27,7 @@ pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenH
             if !answer.status().is_success() {
                 let status = answer.status();
                 let reason = answer.json::<stack_api::ErrorBody>().await.map(|body| body.message);
-                return Err(io::Error::other(reason.unwrap_or_else(|_| format!("it answered {status}"))));
+                return Err(io::Error::other(reason.unwrap_or_else(|_| format!("it responded with {status}"))));
             }
             Ok(answer.bytes_stream().map_err(io::Error::other).boxed())
         }
@@ -36,7 +36,7 @@ pub fn open_hosts(is_on: bool, credentials: &Credentials) -> Result<Option<OpenH
     Ok(Some(open))
 }
 
-/// Tells handlers which node asks.
+/// Attaches the requesting node's identity to the request.
 pub async fn name_asker(mut request: Request) -> Request {
     if let Some((node, _)) = request.extensions().get::<Peer>().and_then(Peer::node) {
         request.extensions_mut().insert(Asker(node));

@@ -1,5 +1,5 @@
-//! Registers a member again after a start of the daemon. Of two hosts with one identity, the second one starts no tasks and no
-//! controller, and retries.
+//! Registers a member again after the daemon starts. If two hosts have the same identity, the second starts no tasks
+//! and no controller, and keeps retrying.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,46 +11,47 @@ use stack_controller::identity::life::{self, Claim};
 
 use crate::daemon::{Daemon, Failure};
 
-/// A host that was refused asks again after this time, doubling ...
+/// Initial retry backoff for a rejected host. It doubles with each attempt.
 const FIRST_PAUSE: Duration = Duration::from_millis(300);
-/// ... to this.
+/// Maximum retry backoff.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// Whether the daemon has its place.
+/// The daemon's registration state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Standing {
-    /// It is looking.
+    /// Registration is in progress.
     Starting,
-    /// It has one, or is in no cluster.
+    /// Registered, or not in a cluster.
     Settled,
-    /// The cluster does not take this host.
+    /// The cluster rejected this host.
     Refused(String),
 }
 
 impl Daemon {
-    /// From now on what the local socket answers is final.
+    /// Marks startup as complete, so that responses on the local socket are final.
     pub fn settle(&self) {
         self.standing.send_replace(Standing::Settled);
     }
 
-    /// Begins a life of this host's daemon.
+    /// Starts a new incarnation of this host's daemon.
     ///
     /// # Errors
-    /// It does not know where others reach it.
+    /// Fails if the address to advertise is unknown.
     pub fn begin_life(&self, identity: &NodeIdentity) -> Result<Life, Failure> {
-        let address =
-            self.address(identity).ok_or("it cannot be found out where other hosts reach this one: set `advertise`")?;
+        let address = self
+            .address(identity)
+            .ok_or("cannot determine the address at which other hosts reach this one: set `advertise`")?;
         let (life, kept) = life::begin(&self.configuration.state_directory, address);
         if let Err(error) = kept {
-            tracing::warn!(%error, "this start of the daemon is not on record");
+            tracing::warn!(%error, "could not record this daemon start");
         }
         Ok(life)
     }
 
-    /// Takes the place of a member, unless another host has it.
+    /// Registers as a member, unless another host is using this identity.
     ///
     /// # Errors
-    /// As [`Daemon::become_member`].
+    /// See [`Daemon::become_member`].
     pub async fn take_place(self: &Arc<Self>, identity: NodeIdentity) -> Result<(), Failure> {
         let listener = self.listen().await?;
         let life = self.begin_life(&identity)?;
@@ -60,7 +61,7 @@ impl Daemon {
             return Ok(());
         };
         drop(listener);
-        tracing::error!(reason, "the cluster refuses this host: it starts no tasks and no controller, and asks again");
+        tracing::error!(reason, "the cluster rejects this host: it starts no tasks and no controller, and asks again");
         self.standing.send_replace(Standing::Refused(reason));
         let daemon = Arc::clone(self);
         self.member_tasks.spawn(async move {
@@ -78,7 +79,7 @@ impl Daemon {
         loop {
             tokio::time::sleep(pause).await;
             pause = (pause * 2).min(LONGEST_PAUSE);
-            // Nobody who answers is no permission: the other host may be why.
+            // No response is not permission, because the other host may be the cause.
             match life::claim(&identity, &life).await {
                 Claim::Admitted => break,
                 Claim::Refused(reason) => {
@@ -87,7 +88,7 @@ impl Daemon {
                 Claim::Unanswered => {}
             }
         }
-        tracing::info!("the cluster takes this host now");
+        tracing::info!("the cluster has now accepted this host");
         let begun = match self.listen().await {
             Ok(listener) => self.begin_as(identity, life, listener).await,
             Err(error) => Err(error),
@@ -95,18 +96,18 @@ impl Daemon {
         match begun {
             Ok(()) => self.settle(),
             Err(error) => {
-                // Whoever reads it ends the daemon.
+                // The receiver stops the daemon.
                 let _ = self.fatal.send(error.to_string()).await;
             }
         }
     }
 
-    /// What the agent does when it is told that another host speaks for this node: the daemon ends, and its next start asks
-    /// before it does anything.
+    /// The agent's callback for when another host claims this node's identity. The daemon exits, and its next start
+    /// registers before doing anything else.
     pub fn give_way(&self) -> GiveWay {
         let fatal = self.fatal.clone();
         Arc::new(move |reason| {
-            // A reason that waits already is enough.
+            // If a reason is already queued, that is enough.
             let _ = fatal.try_send(reason);
         })
     }

@@ -13,23 +13,23 @@ use tower::ServiceExt;
 pub struct Switch(Arc<RwLock<Router>>);
 
 impl Switch {
-    /// From now on these are served.
+    /// Replaces the routes.
     pub fn set(&self, router: Router) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = router;
     }
 
-    /// What a listener serves: whatever is set when a request comes.
+    /// A router that dispatches each request to the current routes.
     pub fn router(&self) -> Router {
         let switch = self.clone();
         let answer = move |request: Request| {
             let switch = switch.clone();
             async move { switch.answer(request).await }
         };
-        // A fallback and no wildcard route: a wildcard's parameter would be one too many for the handlers behind it.
+        // Use a fallback instead of a wildcard route, whose extra path parameter would break the inner handlers.
         Router::new().fallback(any(answer))
     }
 
-    /// What the routes of now answer.
+    /// Handles a request with the current routes.
     pub async fn answer(&self, request: Request) -> Response {
         let router = self.0.read().unwrap_or_else(PoisonError::into_inner).clone();
         match router.oneshot(request).await {

@@ -33,7 +33,7 @@ pub struct ServiceHandle {
 
 /// The daemon of this host. Its controller can start and stop at any time, so the adapter asks for it on each request.
 pub trait Host: Send + Sync {
-    /// `None`: the host is in no cluster.
+    /// `None`: the host is not in a cluster.
     fn membership(&self) -> BoxFuture<'_, Option<Membership>>;
 
     fn service(&self) -> BoxFuture<'_, Result<ServiceHandle, Failure>>;

@@ -1,49 +1,43 @@
-//! Pure. Refusals of the cluster's half of the API, in the words that Docker's clients know.
+//! Pure. Errors of the Swarm API, with the wording that Docker's clients expect.
 
 use axum::http::StatusCode;
 use stack_api::ErrorCode;
 use stack_controller::service::Failure;
 use stack_docker_api::{ApiError, ClusterError};
 
-/// Why a request about the cluster is refused.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum Refused {
-    /// There is none of this name or id.
     #[error("{kind} {name} not found")]
     NotFound {
-        /// `service`.
+        /// The object type, such as `service`.
         kind: &'static str,
-        /// As it was given.
+        /// The name or id as given.
         name: String,
     },
-    /// Several ids begin so.
     #[error("{kind} {name} is ambiguous ({count} matches found)")]
     Ambiguous {
-        /// `service`.
+        /// The object type, such as `service`.
         kind: &'static str,
-        /// As it was given.
+        /// The name or id as given.
         name: String,
-        /// Their number.
         count: usize,
     },
-    /// There is one already.
     #[error("name conflicts with an existing object: {kind} {name} already exists")]
     Exists {
-        /// `service`.
+        /// The object type, such as `service`.
         kind: &'static str,
-        /// Its name.
         name: String,
     },
-    /// Somebody else changed it since it was read.
+    /// The object was modified since the client read it.
     #[error("update out of sequence: it was changed since it was read")]
     OutOfSequence,
-    /// It cannot be as it is asked for.
+    /// The request is invalid.
     #[error("{0}")]
     Invalid(String),
-    /// Swarm has it, this cluster has not.
+    /// A Swarm feature that this cluster does not support.
     #[error("{0}")]
     NotSupported(String),
-    /// It does not fit to what there is.
+    /// The request conflicts with existing state.
     #[error("{0}")]
     Conflict(String),
     /// This host cannot join or leave now.
@@ -52,7 +46,7 @@ pub enum Refused {
 }
 
 impl Refused {
-    /// The status of the answer.
+    /// The HTTP status for this error.
     pub const fn status(&self) -> StatusCode {
         match self {
             Self::NotFound { .. } => StatusCode::NOT_FOUND,
@@ -62,7 +56,7 @@ impl Refused {
         }
     }
 
-    /// With a text about a field.
+    /// An error about a specific field.
     pub fn of(field: &str, problem: impl std::fmt::Display) -> Self {
         Self::Invalid(format!("{field}: {problem}"))
     }

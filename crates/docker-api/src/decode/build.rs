@@ -12,22 +12,21 @@ use stack_oci::{Platform, Ulimit};
 use super::{DecodeError, Parameters, short};
 use crate::error::ApiError;
 
-/// A build without its context and credentials.
+/// A build request, without its context and credentials.
 #[derive(Debug)]
 pub struct BuildRequest {
     /// The path of the Dockerfile.
     pub file: String,
-    /// The URL of the context. Otherwise it is the body.
+    /// The URL of the context. If unset, the context is the request body.
     pub remote: Option<String>,
     /// Names of the image.
     pub names: Vec<Reference>,
-    /// Options of the Dockerfile.
     pub options: Options,
-    /// Base images are pulled always.
+    /// Always pull base images.
     pub pull: bool,
-    /// Only the id of the image is answered.
+    /// Respond with only the image id.
     pub quiet: bool,
-    /// Limits of commands.
+    /// Resource limits for commands.
     pub resources: Resources,
     /// Images with an inline cache.
     pub cache_from: Vec<CachePlace>,
@@ -44,10 +43,10 @@ struct Limit {
 }
 
 impl BuildRequest {
-    /// Reads the parameters of `POST /build`.
+    /// Parses the parameters of `POST /build`.
     ///
     /// # Errors
-    /// If one is wrong or not supported.
+    /// Fails if a parameter is invalid or unsupported.
     pub fn decode(parameters: &Parameters, host: Platform) -> Result<Self, ApiError> {
         check(parameters)?;
         let variant = host.architecture_variant().map(str::to_owned);
@@ -94,7 +93,7 @@ impl BuildRequest {
         for text in parameters.all("t").into_iter().filter(|text| !text.is_empty()) {
             let name: Reference = text.parse().map_err(|source| ApiError::Reference { text: text.clone(), source })?;
             if name.digest().is_some() {
-                return Err(ApiError::Body { problem: format!("the name `{text}` of a new image has a digest") });
+                return Err(ApiError::Body { problem: format!("the name `{text}` for a new image contains a digest") });
             }
             names.push(name);
         }
@@ -121,7 +120,7 @@ fn cache_from(parameters: &Parameters) -> Result<Vec<CachePlace>, ApiError> {
     names.into_iter().filter(|name| !name.is_empty()).map(place).collect()
 }
 
-/// Refuses what the classic builder of this daemon does not have.
+/// Rejects options that this daemon's classic builder does not support.
 fn check(parameters: &Parameters) -> Result<(), ApiError> {
     let refused = |what: &str| Err(ApiError::NotSupported { what: what.to_owned() });
     if parameters.text("remote").is_some_and(|remote| remote != "client-session" && !is_url(remote)) {
@@ -207,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_there_is_refused() {
+    fn unsupported_parameters_are_rejected() {
         for (name, value, part) in [
             ("remote", "git@example.com:x", "remote"),
             ("squash", "1", "squash"),

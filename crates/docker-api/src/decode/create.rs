@@ -1,5 +1,5 @@
-//! Pure. Converts the body of `POST /containers/create` to the engine's configuration. Every field is applied, or refused by
-//! name. Values that Docker's clients send without a meaning are ignored, as in Docker.
+//! Pure. Converts the body of `POST /containers/create` to the engine's configuration. Every field is either applied or
+//! rejected by name. Placeholder values that Docker's clients send are ignored, as in Docker.
 
 mod isolation;
 mod mounts;
@@ -29,107 +29,92 @@ use crate::error::ApiError;
 use crate::host::Online;
 use crate::version::{ApiVersion, PRIVATE_IPC};
 
-/// Why a container cannot be made as it is asked for.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CreationError {
-    /// A field that this daemon cannot apply.
+    /// A field that this daemon does not support.
     #[error("{field} is not supported by this daemon yet")]
     NotSupported {
-        /// Docker's name of the field, and where it helps its value.
+        /// Docker's name for the field, with its value where that helps.
         field: String,
     },
-    /// A value that a field cannot have.
+    /// An invalid field value.
     #[error("invalid {field} `{value}`: {expected}")]
     Value {
-        /// Docker's name of the field.
+        /// Docker's name for the field.
         field: &'static str,
-        /// What was given, at most 200 characters of it.
+        /// The input, truncated to 200 characters.
         value: String,
-        /// What it should be.
+        /// Description of the valid values.
         expected: &'static str,
     },
-    /// An option of a label of SELinux.
+    /// An invalid SELinux label option.
     #[error("invalid --security-opt: {0}")]
     Label(LabelOptionError),
-    /// Two settings that exclude each other.
+    /// Two mutually exclusive settings.
     #[error("conflicting options: {one} and {other}")]
-    Conflict {
-        /// The one.
-        one: &'static str,
-        /// The other.
-        other: &'static str,
-    },
-    /// A rule of Docker's that has no value to show.
+    Conflict { one: &'static str, other: &'static str },
+    /// A violated Docker rule whose message includes no value.
     #[error("{0}")]
     Rule(&'static str),
-    /// More processors than there are.
     #[error("Range of CPUs is from 0.01 to {processors}.00, as there are only {processors} CPUs available")]
     Processors {
-        /// The host's number of processors.
+        /// The host's CPU count.
         processors: u32,
     },
-    /// Processors or memory nodes that there are not.
+    /// The requested CPUs or memory nodes do not exist.
     #[error("Requested {what} are not available - requested {asked}, available: {available}")]
     NotOnline {
         /// `CPUs` or `memory nodes`.
         what: &'static str,
         /// The requested value.
         asked: String,
-        /// What there is.
+        /// The available CPUs or memory nodes.
         available: String,
     },
-    /// No list of processors or memory nodes.
+    /// An invalid list of CPUs or memory nodes.
     #[error("Invalid value {value} for {field}: invalid format: expected numbers and ranges, such as 0-2,5")]
     NoSet {
         /// `cpuset cpus` or `cpuset mems`.
         field: &'static str,
-        /// What was given, at most 200 characters of it.
+        /// The input, truncated to 200 characters.
         value: String,
     },
-    /// Another container or network that it needs is not there. Not as what the request itself is about is not there:
-    /// clients take that for an image that they must pull.
+    /// A referenced container or network does not exist. This is not a plain not-found error, because clients would
+    /// take that for a missing image and pull it.
     #[error("{0}")]
     Needed(String),
-    /// A value that Docker has words of its own for: clients look for them.
+    /// An error with Docker's exact wording, because clients match on it.
     #[error("{0}")]
     Said(String),
-    /// There is no such policy.
     #[error(
         "invalid restart policy: unknown policy '{0}'; use one of 'no', 'always', 'on-failure', or 'unless-stopped'"
     )]
     RestartPolicy(String),
-    /// Its output can go nowhere.
     #[error("logger: no log driver named '{0}' is registered")]
     LogDriver(String),
-    /// Nobody has told the daemon of such a runtime.
     #[error("unknown or invalid runtime name: {0}")]
     Runtime(String),
-    /// There is no such kind of mount.
     #[error("invalid mount config for type \"{0}\": mount type unknown")]
     MountKind(String),
-    /// There is no such option of a volume.
     #[error("invalid mode: {0}")]
     Mode(String),
-    /// Nobody gives such devices.
+    /// No driver provides such devices.
     #[error("could not select device driver \"{driver}\" with capabilities: [{capabilities}]")]
     DeviceDriver {
-        /// Who was asked for.
+        /// The requested driver.
         driver: String,
-        /// What the device must be able to do, as Docker shows it.
+        /// The required capabilities, formatted as in Docker.
         capabilities: String,
     },
-    /// A relative path where a volume's name or an absolute path must be.
+    /// A relative path was given instead of a volume name or an absolute path.
     #[error(
         "\"{name}\" includes invalid characters for a local volume name, only \"[a-zA-Z0-9][a-zA-Z0-9_.-]\" are allowed. If you intended to pass a host directory, use absolute path"
     )]
-    VolumeName {
-        /// Its name.
-        name: String,
-    },
+    VolumeName { name: String },
 }
 
 impl CreationError {
-    /// The status of the answer.
+    /// The HTTP status for this error.
     pub fn status(&self) -> StatusCode {
         match self {
             Self::NotSupported { .. } => StatusCode::NOT_IMPLEMENTED,
@@ -153,17 +138,17 @@ impl CreationError {
     }
 }
 
-/// A value that is refused.
+/// Builds an invalid-value error.
 pub(super) fn invalid(field: &'static str, value: impl Into<String>, expected: &'static str) -> CreationError {
     CreationError::Value { field, value: value.into().chars().take(200).collect(), expected }
 }
 
-/// The same in Docker's own words. `text` is what was given.
+/// Builds an error with Docker's wording around the input `text`.
 pub(super) fn said(before: &str, text: &str, after: &str) -> CreationError {
     CreationError::Said(format!("{before}{}{after}", text.chars().take(200).collect::<String>()))
 }
 
-/// Refuses a field that means something.
+/// Rejects an unsupported field if it is set.
 pub(super) fn without(is_set: bool, field: &str) -> Result<(), CreationError> {
     if is_set { Err(CreationError::NotSupported { field: field.to_owned() }) } else { Ok(()) }
 }
@@ -172,103 +157,101 @@ fn nonempty(text: Option<String>) -> Option<String> {
     text.filter(|text| !text.is_empty())
 }
 
-/// A network that there is.
+/// An existing network.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownNetwork {
-    /// Its name.
     pub name: String,
     /// 64 hexadecimal digits.
     pub id: String,
-    /// Whether it is one of this host, or between hosts.
+    /// Whether it is a local or an overlay network.
     pub reach: Reach,
 }
 
-/// How far a network reaches.
+/// The scope of a network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Reach {
-    /// This host alone.
+    /// This host only.
     Host,
     /// All hosts of the cluster.
     Cluster {
-        /// Containers that belong to no stack may be on it.
+        /// Whether standalone containers may attach.
         attachable: bool,
     },
 }
 
-/// What there is on the host that a container may refer to.
+/// The host state that a new container may refer to.
 #[derive(Debug, Clone, Default)]
 pub struct World {
-    /// Those that the request may mean.
+    /// The containers that the request may refer to.
     pub containers: Vec<Container>,
-    /// The volumes that images of containers declare, of those containers whose volumes are taken over.
+    /// The volumes declared by the images of `--volumes-from` containers.
     pub image_volumes: BTreeMap<ContainerId, Vec<String>>,
     /// All networks.
     pub networks: Vec<KnownNetwork>,
-    /// Those that are made.
+    /// The networks that have been created on this host.
     pub bridges: Vec<NetworkRecord>,
-    /// What the image of the container to be says that it serves: `80/tcp`.
+    /// The ports exposed by the new container's image: `80/tcp`.
     pub image_ports: Vec<String>,
-    /// Processors of the host.
+    /// The host's CPU count.
     pub processors: u32,
-    /// Those that a container can be kept to.
+    /// The CPUs and memory nodes available for cpusets.
     pub online: Online,
-    /// Runtimes beside the daemon's own.
+    /// Runtimes other than the built-in one.
     pub runtimes: BTreeSet<String>,
-    /// Where the daemon keeps its things.
+    /// The daemon's data directory.
     pub root: PathBuf,
 }
 
 impl World {
-    /// Of the host alone.
+    /// Only the host facts, without containers or networks.
     pub fn of_host() -> Self {
         let processors = std::thread::available_parallelism().map_or(1, std::num::NonZero::get);
         Self { processors: u32::try_from(processors).unwrap_or(u32::MAX), online: Online::read(), ..Self::default() }
     }
 }
 
-/// A volume that is made if it is not there.
+/// A volume to create if it does not exist.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewVolume {
-    /// Its name.
     pub name: String,
-    /// Its labels, and what it is of.
+    /// Its labels and driver options.
     pub description: VolumeDescription,
 }
 
-/// What is to be made.
+/// The objects to create for a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Creation {
     /// The container, without its name.
     pub config: ContainerConfig,
-    /// What the client is told beside it.
+    /// Warnings for the client.
     pub warnings: Vec<String>,
-    /// Volumes that the container's mounts name.
+    /// Volumes referenced by the container's mounts.
     pub volumes: Vec<NewVolume>,
 }
 
-/// A body as it came in.
+/// The parsed request body.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct CreateRequest {
     body: ContainerCreateBody,
     older: Older,
 }
 
-/// What has several forms, as a client gave it. Tools compare it with what they are told, and make the container anew where it
-/// differs.
+/// The client's original form of fields that have several. Tools compare these with the inspect output and recreate the
+/// container if they differ.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct Asked {
     pub host_config: HostConfig,
-    /// Names without a value among them.
+    /// Includes names without a value.
     pub env: Vec<String>,
-    /// Targets of volumes of its own.
+    /// Targets of anonymous volumes.
     pub volumes: Vec<String>,
     pub attach_stdin: bool,
     pub attach_stdout: bool,
     pub attach_stderr: bool,
 }
 
-/// Fields that newer versions of the API do not have.
+/// Fields that were removed in newer API versions.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 struct Older {
@@ -286,7 +269,7 @@ struct OlderHostConfig {
 }
 
 impl OlderHostConfig {
-    /// Limits that kernels have given up, and that Docker discards, too.
+    /// Warns about limits that the kernel no longer supports and that Docker also discards.
     fn warnings(&self) -> Vec<String> {
         let discarded = [
             (
@@ -303,7 +286,7 @@ impl OlderHostConfig {
 }
 
 impl CreateRequest {
-    /// Reads a body by the rules of Docker's daemon: `null` is as good as nothing, and a command may be a single word.
+    /// Parses a body by Docker's rules: `null` equals an absent field, and a command may be a single string.
     pub fn read(bytes: &[u8]) -> Result<Self, ApiError> {
         let wrong = |error: serde_json::Error| ApiError::Body { problem: error.to_string() };
         let mut document: Value = json::parse(bytes)?;
@@ -319,18 +302,18 @@ impl CreateRequest {
         Ok(Self { body: json::from_value(document).map_err(wrong)?, older })
     }
 
-    /// The image that it names.
+    /// The requested image.
     pub fn image(&self) -> Result<&str, CreationError> {
         let image = self.body.image.as_deref().filter(|image| !image.is_empty());
-        image.ok_or(CreationError::Rule("no image is given: set `Image`"))
+        image.ok_or(CreationError::Rule("no image specified: set `Image`"))
     }
 
-    /// Whose volumes it takes over, as they were named: `NAME` or `NAME:ro`.
+    /// The `--volumes-from` values as given: `NAME` or `NAME:ro`.
     pub fn volumes_from(&self) -> &[String] {
         self.body.host_config.as_ref().and_then(|host| host.volumes_from.as_deref()).unwrap_or_default()
     }
 
-    /// The containers that it refers to, as they were named.
+    /// The names of the containers that the request refers to.
     pub fn containers(&self) -> Vec<&str> {
         let host = self.body.host_config.as_ref();
         let modes = host.into_iter().flat_map(|host| [&host.network_mode, &host.pid_mode, &host.ipc_mode]).flatten();
@@ -341,7 +324,7 @@ impl CreateRequest {
         modes.filter_map(|mode| mode.strip_prefix("container:")).chain(links).chain(sources).collect()
     }
 
-    /// What it means on this host.
+    /// Translates the request for this host.
     pub fn translate(self, world: &World, version: ApiVersion) -> Result<Creation, ApiError> {
         let Self { mut body, older } = self;
         let mut host = body.host_config.take().unwrap_or_default();
@@ -371,7 +354,7 @@ impl CreateRequest {
     }
 }
 
-/// Words that have a set of their own, in Docker's words: the reader of JSON would say which letters it expected.
+/// Validates enum-like fields up front, to report Docker's messages instead of the JSON parser's.
 fn check_words(host: &Value) -> Result<(), CreationError> {
     let word = |value: Option<&Value>| value.and_then(Value::as_str).unwrap_or_default().to_owned();
     let policy = word(json::member(host, "RestartPolicy").and_then(|policy| json::member(policy, "Name")));
@@ -391,11 +374,11 @@ fn strings(map: Option<std::collections::HashMap<String, String>>) -> BTreeMap<S
     map.unwrap_or_default().into_iter().collect()
 }
 
-/// What runs, and as whom.
+/// The process settings: what runs, and as which user.
 fn process(body: &mut ContainerCreateBody, host: &HostConfig) -> Result<ContainerConfig, CreationError> {
     let mut config = ContainerConfig {
         image: nonempty(body.image.take()).unwrap_or_default(),
-        // An empty list of words is none, as an image's is then used.
+        // An empty list counts as unset, so the image's value is used.
         entrypoint: body.entrypoint.take().filter(|words| !words.is_empty()),
         command: body.cmd.take().filter(|words| !words.is_empty()),
         labels: strings(body.labels.take()),
@@ -410,7 +393,7 @@ fn process(body: &mut ContainerCreateBody, host: &HostConfig) -> Result<Containe
         stop_signal: nonempty(body.stop_signal.take()),
         ..ContainerConfig::default()
     };
-    // `--entrypoint ""` is sent as one empty word: the image's goes, and there is none in its place.
+    // `--entrypoint ""` is sent as a single empty string, which clears the image's entrypoint.
     if config.entrypoint.as_deref() == Some(&[String::new()]) {
         config.entrypoint = Some(Vec::new());
     }
@@ -442,7 +425,7 @@ fn process(body: &mut ContainerCreateBody, host: &HostConfig) -> Result<Containe
     Ok(config)
 }
 
-/// `[height, width]`; zeros are unknown.
+/// `[height, width]`. Zeros mean unknown.
 pub fn terminal_size(sides: Option<&[usize]>) -> Option<TerminalSize> {
     let [rows, columns] = *sides? else { return None };
     let size = TerminalSize { rows: u16::try_from(rows).ok()?, columns: u16::try_from(columns).ok()? };
@@ -485,7 +468,7 @@ fn healthcheck(check: HealthConfig, shell: &[String]) -> Result<Option<Healthche
     Ok(Some(made).filter(|made| *made != Healthcheck::default()))
 }
 
-/// Whether it is started again.
+/// Converts the restart policy.
 pub fn restart_policy(asked: &bollard_stubs::models::RestartPolicy) -> Result<RestartPolicy, CreationError> {
     let most = asked.maximum_retry_count.unwrap_or(0);
     let name = asked.name.unwrap_or(RestartPolicyNameEnum::EMPTY);
@@ -504,8 +487,7 @@ pub fn restart_policy(asked: &bollard_stubs::models::RestartPolicy) -> Result<Re
     })
 }
 
-/// What a container that is there shall have differently, and what the client is told beside it. Of the world, only the host is
-/// looked at.
+/// Decodes an update of an existing container into changes and warnings. Only the host facts of the world are used.
 pub fn decode_update(
     body: &[u8],
     config: &ContainerConfig,
@@ -524,7 +506,7 @@ pub fn decode_update(
         _ => None,
     };
     let resources = resources::changed(&host, now, world)?;
-    // That there is no quota any more is told in the client's own number, and that processes have no limit as a zero.
+    // Inspect reports a removed quota with the client's own value, and an unlimited pids limit as zero.
     let mut asked = config.asked.clone().filter(|_| host.cpu_quota.is_some() || host.pids_limit.is_some());
     if let Some(asked) = &mut asked {
         if let Some(quota) = host.cpu_quota {
@@ -538,10 +520,10 @@ pub fn decode_update(
     Ok((change, older.warnings()))
 }
 
-/// How it ends, and where its output goes.
+/// The stop, restart and logging settings.
 fn lifetime(config: &mut ContainerConfig, body: &ContainerCreateBody, host: &HostConfig) -> Result<(), CreationError> {
     config.stop_grace = body.stop_timeout.map(|seconds| {
-        // Negative is for ever.
+        // A negative value waits forever.
         let seconds = u32::try_from(seconds).unwrap_or(u32::MAX);
         Duration::from_secs(u64::from(seconds))
     });

@@ -39,7 +39,7 @@ fn refused(body: Value) -> (u16, String) {
     (error.status().as_u16(), error.full_text())
 }
 
-/// What version 20.10 of the CLI sends for `docker run box:1`.
+/// The body that Docker CLI 20.10 sends for `docker run box:1`.
 fn usual() -> Value {
     serde_json::from_str(
         r#"{
@@ -69,7 +69,7 @@ fn usual() -> Value {
 }
 
 #[test]
-fn what_the_cli_sends_for_nothing_is_nothing() {
+fn cli_default_values_have_no_effect() {
     // `asked` holds the original request.
     let without_words = |body: Value| {
         let mut creation = translated(body).unwrap();
@@ -91,8 +91,8 @@ fn what_the_cli_sends_for_nothing_is_nothing() {
 }
 
 #[test]
-fn every_field_of_the_host_is_applied_or_refused() {
-    // Whatever has a field of its own in the document must change something, or be said to be wrong.
+fn every_host_config_field_is_applied_or_rejected() {
+    // Every field in the document must either change something or cause an error.
     let changes: Value = serde_json::from_str(r#"{
         "Binds": ["/srv:/data:ro"], "LogConfig": {"Type": "none"}, "NetworkMode": "host",
         "PortBindings": {"80/tcp": [{"HostPort": "8080"}]}, "RestartPolicy": {"Name": "always"}, "AutoRemove": true,
@@ -141,7 +141,7 @@ fn every_field_of_the_host_is_applied_or_refused() {
 }
 
 #[test]
-fn what_runs() {
+fn process_settings() {
     let config = made(json!({
         "Cmd": "date", "Entrypoint": [""], "Env": ["A=b=c", "GONE", "E="], "StopTimeout": 7, "Tty": true,
         "HostConfig": {"ConsoleSize": [24, 80]}
@@ -383,7 +383,7 @@ fn sizes_are_read_as_docker_reads_them() {
 }
 
 #[test]
-fn what_is_wrong_is_said_in_dockers_words() {
+fn errors_use_dockers_wording() {
     let text = |host: Value| refused(json!({"HostConfig": host})).1;
     for (wrong, words) in [
         (json!({"CpusetCpus": "2"}), "Requested CPUs are not available - requested 2, available: 0-1,3"),
@@ -413,7 +413,7 @@ fn what_is_wrong_is_said_in_dockers_words() {
 }
 
 #[test]
-fn limits_that_kernels_have_given_up_are_discarded_with_a_warning() {
+fn obsolete_kernel_limits_are_discarded_with_a_warning() {
     let creation =
         translated(json!({"HostConfig": {"KernelMemory": 9_999_999, "KernelMemoryTCP": 5}, "Image": "made:1"}));
     let warnings = creation.unwrap().warnings;

@@ -19,39 +19,29 @@ const fn lenient(alphabet: &Alphabet) -> GeneralPurpose {
     GeneralPurpose::new(alphabet, GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent))
 }
 
-/// Why a request about images cannot be understood.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ImageRequestError {
-    /// A parameter or filter.
     #[error(transparent)]
     Parameter(#[from] DecodeError),
-    /// More results, or fewer, than can be asked for.
     #[error("limit {limit} is outside the range of [1, 100]")]
-    SearchLimit {
-        /// The limit.
-        limit: i64,
-    },
-    /// A term with a scheme.
+    SearchLimit { limit: i64 },
     #[error("invalid index name ({term}): leave the scheme out, as in `registry.example.com/busybox`")]
     SearchTerm {
-        /// What was given, at most 200 characters of it.
+        /// The input, truncated to 200 characters.
         term: String,
     },
-    /// A change.
-    #[error("the change `{change}` cannot be understood: {problem}")]
+    #[error("invalid change `{change}`: {problem}")]
     Change {
-        /// What was given, at most 200 characters of it.
+        /// The input, truncated to 200 characters.
         change: String,
-        /// The problem, for people.
         problem: &'static str,
     },
 }
 
-/// What clients send of a login.
+/// The credentials that clients send.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Login {
-    /// The name.
     pub username: String,
     /// The password or access token.
     pub password: String,
@@ -59,14 +49,14 @@ pub struct Login {
     pub auth: String,
     /// The registry.
     pub serveraddress: String,
-    /// A token of an earlier login.
+    /// A token from an earlier login.
     pub identitytoken: String,
     /// A bearer token.
     pub registrytoken: String,
 }
 
 impl Login {
-    /// The credentials in it; `None` where it has none that can be understood.
+    /// The credentials, or `None` if there are no usable ones.
     pub fn credentials(&self) -> Option<Credentials> {
         let known_as = |username: &str, password: &str| {
             Some(Credentials { username: username.to_owned(), password: password.to_owned() })
@@ -90,14 +80,13 @@ fn decoded(text: &str) -> Option<Vec<u8>> {
     URL_LETTERS.decode(text.trim()).or_else(|_| USUAL_LETTERS.decode(text.trim())).ok()
 }
 
-/// The credentials in the header `X-Registry-Auth`. One that cannot be understood is as good as none, as with Docker: old
-/// clients send such.
+/// Parses the `X-Registry-Auth` header. As in Docker, a malformed one is ignored, because old clients send those.
 pub fn registry_auth(header: Option<&str>) -> Option<Credentials> {
     let login: Login = json::from_value(serde_json::from_slice(&decoded(header?)?).ok()?).ok()?;
     login.credentials()
 }
 
-/// The credentials in the header `X-Registry-Config`, by the names of registries.
+/// Parses the `X-Registry-Config` header into credentials by registry name.
 pub fn registry_config(header: Option<&str>) -> Vec<(String, Credentials)> {
     let read = |bytes: Vec<u8>| serde_json::from_slice::<BTreeMap<String, serde_json::Value>>(&bytes).ok();
     let logins = header.and_then(decoded).and_then(read).unwrap_or_default();
@@ -108,27 +97,27 @@ pub fn registry_config(header: Option<&str>) -> Vec<(String, Credentials)> {
     logins.into_iter().filter_map(credentials).collect()
 }
 
-/// A search for images.
+/// An image search request.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Search {
-    /// The term, with the registry's name before it unless it is Docker Hub's.
+    /// The search term, prefixed with the registry unless that is Docker Hub.
     pub term: String,
-    /// At most so many.
+    /// Maximum number of results.
     pub limit: u8,
-    /// Only those that are official, or that are not.
+    /// Filters by whether an image is official.
     pub is_official: Option<bool>,
-    /// Only those that are built by the registry, or that are not.
+    /// Filters by whether an image is an automated build.
     pub is_automated: Option<bool>,
-    /// Only those with as many stars.
+    /// Minimum number of stars.
     pub stars: i64,
 }
 
 impl Search {
-    /// How many are found when nothing is said.
+    /// The default result limit.
     const USUAL_LIMIT: u8 = 25;
 
     /// # Errors
-    /// When the limit or a filter cannot be, or the term has a scheme.
+    /// Fails if the limit or a filter is invalid, or the term has a scheme.
     pub fn decode(parameters: &Parameters) -> Result<Self, ImageRequestError> {
         let filters = parameters.filters()?;
         if let Some(name) = filters.names().find(|name| !["is-official", "is-automated", "stars"].contains(name)) {
@@ -140,7 +129,7 @@ impl Search {
             [value] if matches!(value.as_str(), "0" | "false") => Ok(Some(false)),
             values => Err(DecodeError::FilterValue { name, value: format!("[{}]", values.join(" ")) }),
         };
-        // The most stars that are asked for are decisive.
+        // The highest value wins.
         let mut stars = 0;
         for value in filters.values("stars") {
             let wrong = || DecodeError::FilterValue { name: "stars", value: value.clone() };
@@ -160,27 +149,28 @@ impl Search {
         Ok(Self { term, limit, is_official: flag("is-official")?, is_automated: flag("is-automated")?, stars })
     }
 
-    /// Whether an image is among those that are wanted.
+    /// Whether an image passes the filters.
     pub fn wants(&self, image: &FoundImage) -> bool {
         self.is_official.is_none_or(|wanted| image.is_official == wanted) && image.star_count >= self.stars
     }
 }
 
-/// Applies changes in the words of a Dockerfile, such as `CMD ["sh"]` and `ENV NAME=value`.
+/// Applies changes in Dockerfile syntax, such as `CMD ["sh"]` and `ENV NAME=value`.
 ///
-/// `environment` has the variables that values refer to; one that it has not is empty.
+/// `environment` provides the variables that values refer to. Unset ones expand to an empty string.
 ///
 /// # Errors
-/// The first that cannot be understood.
+/// Returns the first invalid change.
 pub fn changes(all: &[String], environment: &[String]) -> Result<ImportChanges, ImageRequestError> {
     let mut made = ImportChanges::default();
     for change in all.iter().map(|change| change.trim()).filter(|change| !change.is_empty()) {
         let fail = |problem| ImageRequestError::Change { change: change.chars().take(200).collect(), problem };
-        let (word, rest) = change.split_once(char::is_whitespace).ok_or_else(|| fail("a word without a value"))?;
+        let (word, rest) =
+            change.split_once(char::is_whitespace).ok_or_else(|| fail("the instruction has no value"))?;
         let rest = rest.trim();
         let words = || -> Result<Vec<String>, ImageRequestError> {
             if rest.starts_with('[') {
-                return serde_json::from_str(rest).map_err(|_| fail("no JSON list of texts"));
+                return serde_json::from_str(rest).map_err(|_| fail("expected a JSON array of strings"));
             }
             Ok(["/bin/sh", "-c", rest].map(str::to_owned).to_vec())
         };
@@ -194,21 +184,22 @@ pub fn changes(all: &[String], environment: &[String]) -> Result<ImportChanges, 
             "LABEL" => made.labels.extend(pairs(rest, environment).map_err(fail)?),
             "EXPOSE" => made.exposed_ports.extend(list()),
             "VOLUME" if rest.starts_with('[') => {
-                made.volumes
-                    .extend(serde_json::from_str::<Vec<String>>(rest).map_err(|_| fail("no JSON list of texts"))?);
+                made.volumes.extend(
+                    serde_json::from_str::<Vec<String>>(rest).map_err(|_| fail("expected a JSON array of strings"))?,
+                );
             }
             "VOLUME" => made.volumes.extend(list()),
             "USER" => made.user = Some(rest.to_owned()),
             "WORKDIR" => made.working_dir = Some(rest.to_owned()),
             "STOPSIGNAL" => made.stop_signal = Some(rest.to_owned()),
-            "ONBUILD" | "HEALTHCHECK" => return Err(fail("this word is not supported here")),
+            "ONBUILD" | "HEALTHCHECK" => return Err(fail("this instruction is not supported here")),
             _ => return Err(fail("expected CMD, ENTRYPOINT, ENV, EXPOSE, LABEL, STOPSIGNAL, USER, VOLUME or WORKDIR")),
         }
     }
     Ok(made)
 }
 
-/// What a name after `$` stands for, alone or in braces. Without a name the sign stands for itself.
+/// Expands the variable after a `$`, with or without braces. Without a name, the `$` is literal.
 fn variable(characters: &mut std::iter::Peekable<std::str::Chars<'_>>, environment: &[String]) -> String {
     let braced = characters.next_if_eq(&'{').is_some();
     let mut name = String::new();
@@ -224,12 +215,12 @@ fn variable(characters: &mut std::iter::Peekable<std::str::Chars<'_>>, environme
     found.unwrap_or_default().to_owned()
 }
 
-/// `KEY=value KEY2="a value"`, or, as of old, `KEY value`.
+/// Parses `KEY=value KEY2="a value"`, or the legacy `KEY value`.
 fn pairs(text: &str, environment: &[String]) -> Result<BTreeMap<String, String>, &'static str> {
     let mut found = BTreeMap::new();
     let first = text.split_whitespace().next().unwrap_or_default();
     if !first.contains('=') {
-        let (key, value) = text.split_once(char::is_whitespace).ok_or("a key without a value")?;
+        let (key, value) = text.split_once(char::is_whitespace).ok_or("a key has no value")?;
         let (mut characters, mut whole) = (value.trim().chars().peekable(), String::new());
         while let Some(next) = characters.next() {
             if next == '$' { whole.push_str(&variable(&mut characters, environment)) } else { whole.push(next) }
@@ -260,7 +251,7 @@ fn pairs(text: &str, environment: &[String]) -> Result<BTreeMap<String, String>,
             }
         }
         if quote.is_some() {
-            return Err("a quotation that is not closed");
+            return Err("unterminated quote");
         }
         if key.is_empty() || !in_value {
             return Err("expected KEY=value");
@@ -293,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_in_the_words_of_a_dockerfile() {
+    fn changes_in_dockerfile_syntax() {
         let all = [
             "CMD [\"sh\", \"-c\", \"x\"]",
             "entrypoint run it",

@@ -1,5 +1,5 @@
-//! Pure. JSON bodies by the rules of Docker's daemon: field names in any case, `null` for an absent field, the last value of a
-//! repeated field.
+//! Pure. Parses JSON bodies by the rules of Docker's daemon: field names are case-insensitive, `null` equals an absent
+//! field, and the last value of a repeated field wins.
 
 use serde::de::value::{MapDeserializer, SeqDeserializer};
 use serde::de::{DeserializeOwned, Deserializer, IntoDeserializer, Visitor};
@@ -8,12 +8,12 @@ use serde_json::{Error, Map, Value};
 
 use crate::error::ApiError;
 
-/// A body that must be there.
+/// Parses a required body.
 pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, ApiError> {
     from_value(parse(bytes)?).map_err(|error| ApiError::Body { problem: error.to_string() })
 }
 
-/// The document itself. What is wrong with it is said as Docker's daemon says it, where clients look for that.
+/// Parses the raw document. Errors use Docker's wording where clients match on it.
 pub fn parse(bytes: &[u8]) -> Result<Value, ApiError> {
     serde_json::from_slice(bytes).map_err(|error| {
         let text = error.to_string();
@@ -30,18 +30,18 @@ pub fn parse(bytes: &[u8]) -> Result<Value, ApiError> {
     })
 }
 
-/// The same of a document that is parsed.
+/// Deserializes an already parsed document.
 pub fn from_value<T: DeserializeOwned>(document: Value) -> Result<T, Error> {
     T::deserialize(Lenient(document))
 }
 
-/// A member of an object by its name in any letter case.
+/// Looks up an object member, ignoring case.
 pub fn member<'a>(document: &'a Value, name: &str) -> Option<&'a Value> {
     let members = document.as_object()?;
     members.get(name).or_else(|| members.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value))
 }
 
-/// The same, to change it.
+/// Like `member`, but mutable.
 pub fn member_mut<'a>(document: &'a mut Value, name: &str) -> Option<&'a mut Value> {
     let members = document.as_object_mut()?;
     let key = match members.contains_key(name) {
@@ -69,7 +69,7 @@ fn object<'de, V: Visitor<'de>>(members: Map<String, Value>, visitor: V) -> Resu
     visitor.visit_map(MapDeserializer::new(members.into_iter().map(|(key, value)| (key, Lenient(value)))))
 }
 
-/// A number, text or switch that is `null` is left as it was, which is nothing.
+/// A `null` number, string or boolean gets its zero value.
 macro_rules! plain {
     ($($method:ident => $empty:expr;)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -135,7 +135,7 @@ impl<'de> Deserializer<'de> for Lenient {
             other => return other.deserialize_struct(name, fields, visitor),
         };
         let mut known = Map::new();
-        // An exact name goes before one in other letters.
+        // An exact match takes precedence over a case-insensitive one.
         let (exact, other): (Vec<_>, Vec<_>) = members
             .into_iter()
             .filter(|(_, value)| !value.is_null())
@@ -169,7 +169,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_come_in_any_letter_case() {
+    fn field_names_are_case_insensitive() {
         let body: ContainerCreateBody = from_value(json!({
             "image": "busybox", "CMD": ["true"], "hostConfig": {"memory": 7, "restartPolicy": {"name": "always"}},
             "labels": {"Kept": "As it is"}, "Env": null,
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn an_exact_name_goes_first_and_a_wrong_type_is_refused() {
+    fn exact_name_wins_and_a_wrong_type_is_rejected() {
         let body: ContainerCreateBody = from_value(json!({"image": "a", "Image": "b"})).unwrap();
         assert_eq!(body.image.as_deref(), Some("b"));
         for wrong in [json!({"Image": 7}), json!({"HostConfig": {"Memory": "7"}}), json!([])] {

@@ -1,4 +1,5 @@
-//! Pure. Converts the body of `POST /networks/create` to the engine's settings. Every field is applied, or refused by name.
+//! Pure. Converts the body of `POST /networks/create` to the engine's settings. Every field is either applied or
+//! rejected by name.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,24 +14,24 @@ use super::create::{CreationError, invalid, without};
 use crate::cluster::NewClusterNetwork;
 use crate::error::ApiError;
 
-/// Networks that are there whatever happens.
+/// Networks that always exist.
 pub const PREDEFINED: [&str; 4] = [USUAL_NETWORK, "host", "none", "default"];
 
-/// The option of every driver for the largest packet of its links.
+/// The MTU option, common to all drivers.
 const MTU: &str = "com.docker.network.driver.mtu";
 
-/// A network that is to be made.
+/// A network to create.
 #[derive(Debug)]
 pub enum NewNetwork {
-    /// Of this host: its name and settings.
+    /// A local network, with its name and settings.
     OfHost(String, NetworkSettings),
-    /// Settings of that name, for networks of this host that are made from them.
+    /// A config-only network, from which local networks are created.
     Template(String, NetworkSettings),
-    /// Between hosts.
+    /// An overlay network.
     Between(NewClusterNetwork),
 }
 
-/// What a network shall be. `templates` has the settings of that name that are kept.
+/// Decodes a network request. `templates` provides the existing config-only networks.
 pub fn decode(
     request: NetworkCreateRequest,
     templates: impl Fn(&str) -> Option<NetworkSettings>,
@@ -41,9 +42,10 @@ pub fn decode(
         return between(request).map(NewNetwork::Between);
     }
     if !["", "local"].contains(&scope) {
-        return Err(
-            CreationError::NotSupported { field: format!("a {scope} network of another driver than overlay") }.into()
-        );
+        return Err(CreationError::NotSupported {
+            field: format!("a {scope} network with a driver other than overlay"),
+        }
+        .into());
     }
     let is_template = request.config_only.unwrap_or(false);
     let from = request.config_from.clone().and_then(|from| from.network).filter(|name| !name.is_empty());
@@ -60,7 +62,7 @@ pub fn decode(
     }
 }
 
-/// Settings that are kept. Which driver reads the options is said by the networks that are made from them.
+/// Decodes a config-only network. Its options are interpreted by the driver of each network created from it.
 fn template(request: NetworkCreateRequest) -> Result<(String, NetworkSettings), ApiError> {
     check_name(&request.name)?;
     let of_operators = [request.ingress, request.internal, request.attachable];
@@ -74,7 +76,8 @@ fn template(request: NetworkCreateRequest) -> Result<(String, NetworkSettings), 
     common(request).map(|settings| (name, settings))
 }
 
-/// A network of settings that are kept; all but its driver, and what is of no driver, is theirs.
+/// Decodes a `--config-from` network. Everything except the driver and driver-independent settings comes from the
+/// template.
 fn made_from(
     request: NetworkCreateRequest,
     from: String,
@@ -105,13 +108,16 @@ fn made_from(
     Ok((name, settings))
 }
 
-/// A network between hosts. What such networks cannot be is refused with its name.
+/// Decodes an overlay network. Unsupported settings are rejected by name.
 fn between(request: NetworkCreateRequest) -> Result<NewClusterNetwork, ApiError> {
     check_shared_name(&request.name)?;
     if request.scope.as_deref().is_some_and(|scope| !["", "swarm"].contains(&scope)) {
-        return Err(
-            invalid("scope", request.scope.unwrap_or_default(), "an overlay network has the scope `swarm`").into()
-        );
+        return Err(invalid(
+            "scope",
+            request.scope.unwrap_or_default(),
+            "an overlay network must have the scope `swarm`",
+        )
+        .into());
     }
     without(request.ingress.unwrap_or(false), "Ingress")?;
     without(request.config_only.unwrap_or(false), "ConfigOnly")?;
@@ -137,7 +143,7 @@ fn between(request: NetworkCreateRequest) -> Result<NewClusterNetwork, ApiError>
     for pool in addresses.config.unwrap_or_default() {
         let given = |text: &Option<String>| text.as_ref().is_some_and(|text| !text.is_empty());
         without(given(&pool.ip_range), "an ip-range of an overlay network")?;
-        // Every host has an address of its own there, which is its containers' gateway.
+        // Each host has its own address on the network, which is the gateway for its containers.
         without(given(&pool.gateway), "a gateway of an overlay network")?;
         let auxiliary = pool.auxiliary_addresses.is_some_and(|all| !all.is_empty());
         without(auxiliary, "an auxiliary address of an overlay network")?;
@@ -155,12 +161,12 @@ fn check_name(name: &str) -> Result<(), ApiError> {
         return Err(ApiError::PredefinedNetwork { name: name.to_owned() });
     }
     if name.trim().is_empty() || name.len() > 255 || name.contains(char::is_control) {
-        return Err(invalid("network name", name, "expected text of 1 to 255 bytes in one line").into());
+        return Err(invalid("network name", name, "expected a single line of 1 to 255 bytes").into());
     }
     Ok(())
 }
 
-/// The name of a network between hosts, which all of a cluster's commands take.
+/// Validates an overlay network name, which must be accepted by all cluster commands.
 fn check_shared_name(name: &str) -> Result<(), ApiError> {
     check_name(name)?;
     let plain = |character: char| character.is_ascii_alphanumeric() || matches!(character, '-' | '_' | '.');
@@ -168,14 +174,14 @@ fn check_shared_name(name: &str) -> Result<(), ApiError> {
         return Err(invalid(
             "name of an overlay network",
             name,
-            "expected 1 to 128 letters, digits, `_`, `.` and `-`, a letter or digit first",
+            "expected 1 to 128 letters, digits, `_`, `.` and `-`, starting with a letter or digit",
         )
         .into());
     }
     Ok(())
 }
 
-/// What a network of this host shall be, and its name.
+/// The name and settings of a local network.
 fn settings(request: NetworkCreateRequest) -> Result<(String, NetworkSettings), ApiError> {
     check_name(&request.name)?;
     let name = request.name.clone();
@@ -193,7 +199,7 @@ fn settings(request: NetworkCreateRequest) -> Result<(String, NetworkSettings), 
     Ok((name, settings))
 }
 
-/// The driver, and what its options say.
+/// Applies the driver and its options.
 fn apply_driver(driver: &str, settings: &mut NetworkSettings) -> Result<(), CreationError> {
     match driver {
         "macvlan" => apply_macvlan_options(settings),
@@ -202,7 +208,7 @@ fn apply_driver(driver: &str, settings: &mut NetworkSettings) -> Result<(), Crea
     }
 }
 
-/// What is said of a network, but for its name and what the options mean to its driver.
+/// The driver-independent settings of a network, excluding its name.
 fn common(request: NetworkCreateRequest) -> Result<NetworkSettings, ApiError> {
     let options: BTreeMap<String, String> = request.options.unwrap_or_default().into_iter().collect();
     let mut settings = NetworkSettings {
@@ -231,7 +237,7 @@ fn is_ipv6(pool: &IpamConfig) -> bool {
     pool.subnet.as_ref().or(pool.gateway.as_ref()).is_some_and(|text| text.contains(':'))
 }
 
-/// Options of Docker's drivers that these networks have.
+/// The Docker driver options that are supported.
 const OPTIONS: [&str; 12] = [
     "bridge.default_bridge",
     "bridge.enable_icc",
@@ -247,7 +253,7 @@ const OPTIONS: [&str; 12] = [
     "enable_ipv6",
 ];
 
-/// Whether a network has an address family: by its field, else by its option, else by default.
+/// Whether an address family is enabled: by the field, else by the option, else by default.
 fn has_family(field: Option<bool>, option: Option<&String>, default: bool) -> Result<bool, CreationError> {
     match (field, option) {
         (Some(field), _) => Ok(field),
@@ -268,12 +274,14 @@ pub fn without_effect(request: &NetworkCreateRequest) -> Vec<String> {
     let pools = request.ipam.iter().flat_map(|ipam| ipam.config.iter().flatten());
     for pool in pools.filter(|pool| !has_ipv6 && is_ipv6(pool)) {
         let subnet = pool.subnet.as_deref().unwrap_or_default();
-        all.push(format!("The subnet {subnet} has no effect: the network has no IPv6, which `--ipv6` gives it"));
+        all.push(format!(
+            "The subnet {subnet} has no effect: IPv6 is not enabled on the network; enable it with `--ipv6`"
+        ));
     }
     all
 }
 
-/// One subnet of a network. Those after the first of a family are for drivers that give out addresses of several.
+/// Applies one subnet. Additional subnets of a family are for drivers that allocate from several.
 fn apply_pool(settings: &mut NetworkSettings, pool: IpamConfig) -> Result<(), ApiError> {
     let subnet = net("subnet", pool.subnet.as_deref())?;
     let range = net("ip-range", pool.ip_range.as_deref())?;
@@ -288,7 +296,7 @@ fn apply_pool(settings: &mut NetworkSettings, pool: IpamConfig) -> Result<(), Ap
         return Err(invalid(
             "ip-range or gateway",
             subnet.map(|net| net.to_string()).unwrap_or_default(),
-            "expected one of the family of its subnet",
+            "expected the same address family as its subnet",
         )
         .into());
     }
@@ -298,7 +306,7 @@ fn apply_pool(settings: &mut NetworkSettings, pool: IpamConfig) -> Result<(), Ap
             settings.further.push(FurtherSubnet { subnet, range, gateway });
         }
         (subnet, range, gateway) => {
-            // Of one family each, as was looked at; a pool without any says nothing but addresses to leave out.
+            // The families were checked above. A pool without a subnet only contributes reserved addresses.
             if let Some(IpNet::V4(net)) = subnet {
                 settings.subnet = Some(net);
             }
@@ -336,12 +344,12 @@ fn net(what: &'static str, text: Option<&str>) -> Result<Option<IpNet>, Creation
 
 fn address(what: &'static str, text: Option<&str>) -> Result<Option<IpAddr>, CreationError> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(None) };
-    // Docker takes a gateway with the length of its subnet, too.
+    // Docker also accepts a gateway with a prefix length.
     let plain = text.split_once('/').map_or(text, |(address, _)| address);
     plain.parse().map(Some).map_err(|_| invalid(what, text, "invalid address"))
 }
 
-/// How a family leads in and out.
+/// Parses the gateway mode of an address family.
 fn mode(value: &str) -> Result<GatewayMode, CreationError> {
     match value {
         "" | "nat" => Ok(GatewayMode::Nat),
@@ -352,7 +360,7 @@ fn mode(value: &str) -> Result<GatewayMode, CreationError> {
     }
 }
 
-/// The driver's options that mean something to it; the others are passed over, as Docker does.
+/// Applies the known bridge options and ignores the rest, as Docker does.
 fn apply_options(settings: &mut NetworkSettings) -> Result<(), CreationError> {
     if !settings.further.is_empty() {
         return Err(CreationError::Rule("bridge driver doesn't support multiple subnets"));
@@ -373,7 +381,7 @@ fn apply_options(settings: &mut NetworkSettings) -> Result<(), CreationError> {
                 };
             }
             MTU => settings.mtu = mtu(&value)?,
-            // Without the family there is nothing that it could say something of.
+            // The mode is irrelevant if the address family is disabled.
             "com.docker.network.bridge.gateway_mode_ipv4" if !settings.without_ipv4 => {
                 settings.gateway_mode4 = mode(&value)?;
             }
@@ -384,7 +392,7 @@ fn apply_options(settings: &mut NetworkSettings) -> Result<(), CreationError> {
     Ok(())
 }
 
-/// The options of macvlan; the others are passed over, as Docker does.
+/// Applies the macvlan options and ignores the rest, as Docker does.
 fn apply_macvlan_options(settings: &mut NetworkSettings) -> Result<(), CreationError> {
     let option = |key: &str| settings.options.get(key).map(String::as_str).unwrap_or_default();
     let mode = match option("macvlan_mode") {
@@ -400,7 +408,7 @@ fn apply_macvlan_options(settings: &mut NetworkSettings) -> Result<(), CreationE
     Ok(())
 }
 
-/// The options of ipvlan; the others are passed over, as Docker does.
+/// Applies the ipvlan options and ignores the rest, as Docker does.
 fn apply_ipvlan_options(settings: &mut NetworkSettings) -> Result<(), CreationError> {
     let option = |key: &str| settings.options.get(key).map(String::as_str).unwrap_or_default();
     let mode = match option("ipvlan_mode") {
@@ -425,7 +433,7 @@ fn parent(value: &str) -> Option<String> {
     Some(value.to_owned()).filter(|parent| !parent.is_empty())
 }
 
-/// Zero is Docker's word for the usual one.
+/// In Docker, zero means the default.
 fn mtu(value: &str) -> Result<Option<u32>, CreationError> {
     if value.is_empty() {
         return Ok(None);
@@ -454,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_between_hosts() {
+    fn overlay_network() {
         let between = |document: serde_json::Value| match decode(serde_json::from_value(document).unwrap(), |_| None) {
             Ok(NewNetwork::Between(network)) => Ok(network),
             Ok(other) => panic!("{other:?}"),
@@ -485,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_settings_that_are_kept() {
+    fn config_only_network() {
         let made = |document: serde_json::Value, kept: Option<NetworkSettings>| {
             let made =
                 decode(serde_json::from_value(document).unwrap(), |name| kept.clone().filter(|_| name == "kept"));
@@ -528,7 +536,7 @@ mod tests {
     }
 
     #[test]
-    fn links_on_a_link_of_the_host() {
+    fn macvlan_and_ipvlan_networks() {
         let driver = |driver: &str, options: serde_json::Value| {
             let made = bridge(serde_json::json!({"Name": "a", "Driver": driver, "Options": options})).unwrap().1;
             (made.driver, made.mtu)
@@ -551,7 +559,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_has_the_families_that_it_is_told() {
+    fn network_has_the_requested_address_families() {
         let families = |document: serde_json::Value| {
             let made = bridge(document).unwrap().1;
             (!made.without_ipv4, made.ipv6)
@@ -565,7 +573,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_on_a_link_of_the_host_has_several_subnets() {
+    fn macvlan_or_ipvlan_network_can_have_several_subnets() {
         let config = serde_json::json!([
             {"Subnet": "10.1.0.0/24", "Gateway": "10.1.0.254"}, {"Subnet": "fd00:1::/64"},
             {"Subnet": "10.2.0.0/24", "IPRange": "10.2.0.128/25", "Gateway": "10.2.0.254"}, {"Subnet": "fd00:2::/64"}
@@ -591,7 +599,7 @@ mod tests {
     }
 
     #[test]
-    fn every_field_is_applied_or_refused() {
+    fn every_field_is_applied_or_rejected() {
         let (name, found) = bridge(serde_json::json!({
             "Name": "front", "Driver": "bridge", "Internal": true, "Attachable": true, "Labels": {"a": "b"},
             "Options": {
@@ -648,7 +656,7 @@ mod tests {
             (
                 serde_json::json!({"Name": "a", "IPAM": {"Config": [{"Subnet": "10.1.0.0/24", "IPRange": "fd00::/80"}]}}),
                 400,
-                "family of its subnet",
+                "address family as its subnet",
             ),
             (
                 serde_json::json!({"Name": "a", "IPAM": {"Config": [{"Subnet": "10.1.0.0/24"}, {"Subnet": "10.2.0.0/24"}]}}),
@@ -658,7 +666,7 @@ mod tests {
             (
                 serde_json::json!({"Name": "a", "IPAM": {"Config": [{"Subnet": "10.1.0.0/24", "Gateway": "fd00::1"}]}}),
                 400,
-                "family of its subnet",
+                "address family as its subnet",
             ),
             (
                 serde_json::json!({"Name": "a", "Options": {"com.docker.network.bridge.gateway_mode_ipv4": "x"}}),

@@ -1,9 +1,10 @@
-//! Pure. The forms of a time in Docker's filters.
+//! Pure. Timestamp formats in Docker's filters.
 
 use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Timestamp, civil};
 
-/// Unix seconds with decimals, a span before `now`, or RFC 3339 cut off anywhere after the date. `zone` is for times without one.
+/// Parses Unix seconds with decimals, a duration before `now`, or RFC 3339 truncated anywhere after the date. `zone`
+/// applies to times without an offset.
 pub fn parse(text: &str, now: Timestamp, zone: &TimeZone) -> Option<Timestamp> {
     if text.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.') {
         return Timestamp::from_duration(format!("{text}s").parse().ok()?).ok();

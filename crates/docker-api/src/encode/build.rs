@@ -9,18 +9,18 @@ use stack_engine::image::{Image, Reference};
 
 use super::progress::{failure, pull};
 
-/// The lines of a build. Steps run at the same time, but the lines of each one stay together.
+/// Formats the output of a build. Steps run concurrently, but each step's lines stay together.
 #[derive(Debug, Default)]
 pub struct Transcript {
-    /// The step whose lines are written at once.
+    /// The step whose lines are written immediately.
     current: Option<usize>,
-    /// Lines of other steps, and whether the step has ended.
+    /// Buffered lines of other steps, and whether each step has finished.
     waiting: BTreeMap<usize, (Vec<Value>, bool)>,
-    /// Bytes of these lines.
+    /// Total size of the buffered lines.
     held: usize,
 }
 
-/// With more bytes in memory, lines of different steps are mixed.
+/// Buffer limit in bytes. Beyond it, lines of different steps are interleaved.
 const HELD: usize = 16 << 20;
 
 fn stream(text: &str) -> Value {
@@ -52,7 +52,7 @@ impl Transcript {
             }
             StepEvent::Output { bytes, is_stderr: false } => vec![stream(&String::from_utf8_lossy(bytes))],
             StepEvent::Done { image } => vec![stream(&format!(" ---> {}\n", short(image)))],
-            // The last line has the reason.
+            // The final line reports the error.
             StepEvent::Failed { .. } => Vec::new(),
         };
         let ended = matches!(what, StepEvent::Done { .. } | StepEvent::Failed { .. });
@@ -78,7 +78,7 @@ impl Transcript {
         all
     }
 
-    /// The lines that are left when a build has ended.
+    /// The lines still buffered when a build ends.
     pub fn rest(&mut self) -> Vec<Value> {
         std::mem::take(&mut self.waiting).into_values().flat_map(|(lines, _)| lines).collect()
     }
@@ -88,7 +88,7 @@ fn warning(found: &Warning) -> Value {
     stream(&format!(" ---> [Warning] {}: {} (line {})\n", found.rule.name(), found.message, found.span.line))
 }
 
-/// The last lines of a build that succeeded.
+/// The final lines of a successful build.
 pub fn built(image: &Image, names: &[Reference]) -> Vec<Value> {
     let id: String = image.id.hex().chars().take(12).collect();
     let mut lines = vec![json!({ "aux": { "ID": image.id.as_str() } }), stream(&format!("Successfully built {id}\n"))];
@@ -96,7 +96,7 @@ pub fn built(image: &Image, names: &[Reference]) -> Vec<Value> {
     lines
 }
 
-/// The last line of a build that failed.
+/// The final line of a failed build.
 pub fn failed(error: &BuildError) -> Value {
     let mut line = failure(&stack_faults::full_text(error));
     if let BuildError::Command { code, .. } = error {

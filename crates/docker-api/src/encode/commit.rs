@@ -1,4 +1,4 @@
-//! Pure. The configuration of an image from a container: that of the container, the request's overrides, and changes in
+//! Pure. The configuration of a committed image: the container's own, then the request's overrides, then changes in
 //! Dockerfile syntax.
 
 use std::collections::HashMap;
@@ -7,7 +7,7 @@ use bollard_stubs::models::ContainerConfig;
 use serde_json::{Map, Value, json};
 use stack_engine::image::ImportChanges;
 
-/// What of a container's configuration is an image's, too.
+/// The container configuration fields that carry over to the image.
 const KEPT: [&str; 12] = [
     "User",
     "ExposedPorts",
@@ -33,7 +33,7 @@ fn is_empty(value: &Value) -> bool {
     }
 }
 
-/// A list of texts as the set that images have: each a key of its own.
+/// Converts a list of strings to the set format of image configurations, with each string as a key.
 fn as_set(value: Value) -> Value {
     match value {
         Value::Array(list) => {
@@ -47,7 +47,7 @@ fn name(entry: &Value) -> &str {
     entry.as_str().unwrap_or_default().split('=').next().unwrap_or_default()
 }
 
-/// Variables: those of `over` in the place of others of their name.
+/// Merges environment variables, with `over` taking precedence.
 fn merged_environment(under: Value, over: Vec<Value>) -> Value {
     let mut all = match under {
         Value::Array(list) => list,
@@ -75,7 +75,7 @@ fn put_all(config: &mut Map<String, Value>, key: &str, more: Map<String, Value>)
     }
 }
 
-/// The configuration of the image. `asked` is the request's body.
+/// The image configuration. `asked` is the request body.
 pub fn config(own: ContainerConfig, asked: Map<String, Value>, changes: &ImportChanges) -> Map<String, Value> {
     let own = serde_json::to_value(own).unwrap_or_default();
     let mut config = Map::new();
@@ -110,7 +110,7 @@ pub fn config(own: ContainerConfig, asked: Map<String, Value>, changes: &ImportC
 fn apply(config: &mut Map<String, Value>, changes: &ImportChanges) {
     if let Some(entrypoint) = &changes.entrypoint {
         config.insert("Entrypoint".to_owned(), json!(entrypoint));
-        // The arguments were the former entrypoint's.
+        // The arguments belonged to the previous entrypoint.
         config.remove("Cmd");
     }
     for (key, value) in [
@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_word_is_that_of_the_changes() {
+    fn changes_take_precedence() {
         let own = ContainerConfig {
             hostname: Some("abc".to_owned()),
             env: Some(vec!["PATH=/bin".to_owned(), "A=1".to_owned()]),

@@ -30,31 +30,30 @@ use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// A container and what its documents need beside it.
+/// A container and the extra data needed to describe it.
 pub struct Subject {
-    /// Of the image, unpacked.
+    /// The unpacked size of the image.
     pub image_bytes: u64,
-    /// The container itself.
     pub container: Container,
-    /// Its image's identifier; the digest that it was made of where the image is gone.
+    /// The image id, or the original digest if the image was removed.
     pub image_id: String,
-    /// What its image says.
+    /// The image's configuration.
     pub image: ImageConfig,
-    /// The ids of networks, by name.
+    /// Network ids by name.
     pub network_ids: Arc<HashMap<String, String>>,
-    /// What it got of its networks.
+    /// The container's current network attachments.
     pub attachment: Attachment,
-    /// Where volumes lie, by name.
+    /// Volume paths by name.
     pub volume_paths: HashMap<String, String>,
-    /// What the daemon's own runtime is called.
+    /// The name of the built-in runtime.
     pub default_runtime: &'static str,
     /// Its files on the host.
     pub paths: ContainerPaths,
-    /// Further processes of it that have not ended, by id.
+    /// The ids of its unfinished execs.
     pub execs: Vec<String>,
-    /// The names of the containers that it is linked to, in the order of its links.
+    /// The names of the containers it links to, in link order.
     pub linked: Vec<String>,
-    /// What containers that are linked to it call it: `/web/db`.
+    /// The names under which other containers link to it: `/web/db`.
     pub names_by_links: Vec<String>,
 }
 
@@ -62,7 +61,7 @@ fn list(values: &Option<Vec<String>>) -> Vec<String> {
     values.clone().unwrap_or_default()
 }
 
-/// A container's names on networks that have names, in Docker's order.
+/// A container's DNS names on networks with name resolution, in Docker's order.
 fn dns_names(container: &Container, asked: Option<&NetworkEndpoint>) -> Vec<String> {
     let short = container.id.as_str().chars().take(12).collect();
     let aliases = asked.into_iter().flat_map(|asked| asked.aliases.iter().cloned());
@@ -78,7 +77,7 @@ fn dns_names(container: &Container, asked: Option<&NetworkEndpoint>) -> Vec<Stri
 }
 
 impl Subject {
-    /// What it was asked for by, where that is known.
+    /// The original create request, if it was stored.
     fn asked(&self) -> Option<Asked> {
         self.container.config.asked.as_ref().and_then(|asked| Asked::deserialize(asked).ok())
     }
@@ -87,7 +86,7 @@ impl Subject {
         self.container.config.entrypoint.clone().unwrap_or_else(|| list(&self.image.entrypoint))
     }
 
-    /// Docker's rule: an entrypoint of the container's own drops the image's command.
+    /// Docker's rule: overriding the entrypoint drops the image's command.
     fn command(&self) -> Vec<String> {
         let config = &self.container.config;
         match &config.command {
@@ -114,7 +113,7 @@ impl Subject {
         all
     }
 
-    /// The same as its maker wrote it: its own variables first, names without a value among them.
+    /// The environment as the client wrote it: its own variables first, including names without a value.
     fn environment_asked(&self, asked: &[String]) -> Vec<String> {
         let name = |entry: &str| entry.split('=').next().unwrap_or_default().to_owned();
         let own: HashSet<String> = asked.iter().map(|entry| name(entry)).collect();
@@ -142,7 +141,7 @@ impl Subject {
         self.network_ids.get(name).cloned().unwrap_or_else(|| identifier("network", name))
     }
 
-    /// Of a network as a container asked for it: one of this host may have the name of one between hosts.
+    /// The id of a requested network. A local network may have the same name as an overlay network.
     fn asked_id(&self, asked: &NetworkEndpoint) -> String {
         if asked.between_hosts { between_id(&asked.name) } else { self.network_id(&asked.name) }
     }
@@ -157,7 +156,7 @@ impl Subject {
                 let aliases = |name: &str| {
                     config.networks.iter().find(|network| network.name == name).map(|network| network.aliases.clone())
                 };
-                // Without the one that only publishes ports of a container that is on networks between hosts alone.
+                // Hide the network that only exists to publish ports for a container that is on overlay networks only.
                 let was_asked = |name: &str| {
                     config.networks.iter().all(|network| !network.between_hosts)
                         || config.networks.iter().any(|network| network.name == name)
@@ -171,12 +170,12 @@ impl Subject {
                         )
                     })
                     .collect();
-                // Tasks of stacks have them from their cluster.
+                // Stack tasks get their overlay endpoints from the cluster.
                 for found in config.overlays.iter().chain(&self.attachment.between) {
                     let settings = endpoint_between(found, between_id(&found.network), aliases(&found.network));
                     all.insert(found.network.clone(), settings);
                 }
-                // It has them though it does not run.
+                // A stopped container still lists its networks.
                 for network in &config.networks {
                     all.entry(network.name.clone()).or_insert_with(|| EndpointSettings {
                         network_id: Some(self.asked_id(network)),
@@ -211,7 +210,7 @@ impl Subject {
         let config = &self.container.config;
         let defaults = ImageDefaults { volumes: list(&self.image.volumes), ..ImageDefaults::default() };
         let mut all = Vec::new();
-        // What `--tmpfs` asked for is told by itself.
+        // `--tmpfs` mounts are reported in their own field.
         let asked = self.asked().map(|asked| asked.host_config);
         let tmpfs = asked.as_ref().and_then(|asked| asked.tmpfs.clone()).unwrap_or_default();
         let mode = |target: &str, default: &str| {
@@ -233,12 +232,12 @@ impl Subject {
                 ContainerMountSource::Image { reference, .. } => MountPoint {
                     typ: Some(MountPointTypeEnum::IMAGE),
                     name: Some(reference.clone()),
-                    // It is at no path of the host.
+                    // An image mount has no host path.
                     source: Some(self.container.mounted_images.get(&mount.target).cloned().unwrap_or_default()),
                     propagation: Some("rprivate".to_owned()),
                     ..MountPoint::default()
                 },
-                // With the image's own below.
+                // Handled below, together with the image's volumes.
                 ContainerMountSource::Volume { .. } => continue,
             };
             all.push(MountPoint {
@@ -251,7 +250,7 @@ impl Subject {
         for volume in volumes(&self.container.id, config, &defaults) {
             let own = config.mounts.iter().find(|mount| mount.target == volume.target);
             let read_only = own.is_some_and(|mount| mount.read_only);
-            // What nothing else is said of is shared.
+            // The default label is shared.
             let relabel = own.and_then(|mount| mount.relabel).unwrap_or(Relabel::Shared);
             all.push(MountPoint {
                 typ: Some(MountPointTypeEnum::VOLUME),
@@ -268,7 +267,7 @@ impl Subject {
     }
 }
 
-/// The options of `-v` as they were written. Mounts that come from the image or from another container have none.
+/// The `-v` options as written. Mounts from the image or from another container have none.
 fn mount_mode<'a>(asked: &'a HostConfig, target: &str, default: &'a str) -> &'a str {
     for bind in asked.binds.iter().flatten() {
         let mut parts = bind.split(':');
@@ -279,7 +278,7 @@ fn mount_mode<'a>(asked: &'a HostConfig, target: &str, default: &'a str) -> &'a 
     if asked.mounts.iter().flatten().any(|mount| mount.target.as_deref() == Some(target)) { default } else { "" }
 }
 
-/// The addresses that a container asked for on a network; none where it left the choice to the network.
+/// The addresses that a container requested on a network. `None` if they are assigned automatically.
 fn addresses_asked(asked: &NetworkEndpoint) -> Option<EndpointIpamConfig> {
     let all = EndpointIpamConfig {
         ipv4_address: asked.address.map(|address| address.to_string()),
@@ -301,7 +300,7 @@ fn unattached() -> EndpointSettings {
     }
 }
 
-/// The identifier of an interface: of its link-layer address, or of its own where that is the host's.
+/// The endpoint id, derived from the MAC address, or from the IP address if the MAC address is the host's.
 pub(super) fn endpoint_id(endpoint: &Endpoint) -> String {
     if endpoint.mac.is_empty() {
         let addresses: Vec<String> = endpoint.addresses().map(|address| address.to_string()).collect();
@@ -356,13 +355,13 @@ fn protocol(protocol: Protocol) -> (PortSummaryTypeEnum, &'static str) {
     }
 }
 
-/// The ports that were asked for, or those that a container got.
+/// Either the requested or the actual port bindings.
 fn port_map(ports: &[stack_engine::network::PortBinding], asked: bool) -> PortMap {
     let mut map = PortMap::new();
     for port in ports {
         let key = format!("{}/{}", port.container_port, protocol(port.protocol).1);
         let number = match (port.host_port, port.host_port_last) {
-            // One that is asked for anyhow, or one that the network's routes lead to without the host's.
+            // Either any host port was requested, or the port is routed directly without a host port.
             (0, _) => String::new(),
             (first, Some(last)) => format!("{first}-{last}"),
             (number, None) => number.to_string(),
@@ -375,7 +374,7 @@ fn port_map(ports: &[stack_engine::network::PortBinding], asked: bool) -> PortMa
     map
 }
 
-/// The ports that a container got, and those that it serves on its networks alone.
+/// The published ports, plus those that are only exposed.
 fn ports_given(subject: &Subject) -> PortMap {
     let mut map = port_map(&subject.container.ports, false);
     let config = &subject.container.config;
@@ -400,7 +399,7 @@ fn unpublished_ports(subject: &Subject) -> Vec<PortSummary> {
     all
 }
 
-/// What the image, the container and its published ports say that it serves.
+/// The ports exposed by the image, by the container, or by publishing them.
 fn exposed_ports(subject: &Subject) -> Vec<String> {
     let config = &subject.container.config;
     let mut exposed = list(&subject.image.exposed_ports);
@@ -414,8 +413,8 @@ fn exposed_ports(subject: &Subject) -> Vec<String> {
     exposed
 }
 
-/// What `docker ps` shows as the status: `Up 3 minutes (healthy)`, `Exited (0) 2 hours ago`. `now` is in milliseconds
-/// since the Unix epoch.
+/// The status that `docker ps` shows: `Up 3 minutes (healthy)`, `Exited (0) 2 hours ago`. `now` is in Unix
+/// milliseconds.
 pub fn status_text(container: &Container, now: u64) -> String {
     let since = |time: u64| span(now.saturating_sub(time) / 1000);
     match &container.state {
@@ -439,7 +438,7 @@ pub fn status_text(container: &Container, now: u64) -> String {
     }
 }
 
-/// One row of `/containers/json`. `now` is in milliseconds since the Unix epoch.
+/// One row of `/containers/json`. `now` is in Unix milliseconds.
 pub fn summary(subject: &Subject, now: u64) -> ContainerSummary {
     let container = &subject.container;
     let state = match container.state {
@@ -489,7 +488,7 @@ pub fn summary(subject: &Subject, now: u64) -> ContainerSummary {
     }
 }
 
-/// The answer of `/containers/{id}/json`.
+/// The response for `/containers/{id}/json`.
 pub fn inspect(subject: &Subject) -> ContainerInspectResponse {
     let container = &subject.container;
     let path = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
@@ -526,7 +525,7 @@ pub fn inspect(subject: &Subject) -> ContainerInspectResponse {
     }
 }
 
-/// Scripts that wait for `.State.Health.Status` must learn that the container has ended.
+/// Scripts that poll `.State.Health.Status` must notice that the container has exited.
 fn health_after_exit(subject: &Subject) -> Option<DockerHealth> {
     let container = &subject.container;
     let own = container.config.healthcheck.as_ref().and_then(|check| check.test.first());
@@ -561,7 +560,7 @@ fn state(container: &Container) -> State {
     let time = |time: Option<u64>| Some(time.map_or_else(|| NEVER.to_owned(), milliseconds));
     let base = State {
         status: Some(status),
-        // One that is on its way back counts as one that runs.
+        // A restarting container counts as running.
         running: Some(container.restarting),
         paused: Some(container.paused),
         restarting: Some(container.restarting),
@@ -617,7 +616,7 @@ fn probed(outcome: &ProbeOutcome) -> HealthcheckResult {
     }
 }
 
-/// What a container runs, with what it has of its image.
+/// The container's configuration, merged with its image's.
 pub fn config(subject: &Subject) -> ContainerConfig {
     let (container, image) = (&subject.container, &subject.image);
     let config = &container.config;
@@ -658,8 +657,8 @@ pub fn config(subject: &Subject) -> ContainerConfig {
     }
 }
 
-/// The answer of `/containers/{id}/wait`. Why a container could not be started is told to whoever started it: an error
-/// here would be one of the waiting.
+/// The response for `/containers/{id}/wait`. Start failures are reported to the caller of start; an error here would
+/// mean that the wait itself failed.
 pub fn waited(status: &ExitStatus) -> ContainerWaitResponse {
     ContainerWaitResponse { status_code: i64::from(status.code), error: None }
 }
@@ -694,7 +693,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_as_people_read_it() {
+    fn human_readable_status() {
         let now = TIME + 182_000;
         let health = |health| HealthState { health, failing_streak: 0, last_output: String::new(), log: Vec::new() };
         let text = |state: ContainerState, health: Option<HealthState>, now: u64| {
@@ -713,7 +712,7 @@ mod tests {
     }
 
     #[test]
-    fn a_row_of_the_list() {
+    fn list_entry() {
         let mut subject = subject(running());
         subject.container.config.network_mode = NetworkMode::Host;
         let row = summary(&subject, TIME + 5000);
@@ -736,7 +735,7 @@ mod tests {
     }
 
     #[test]
-    fn all_of_one_container() {
+    fn full_inspect_response() {
         let mut subject = subject(exited(7));
         subject.container.config.ports = vec![stack_engine::network::PortBinding {
             host_ip: None,
@@ -759,7 +758,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_a_container() {
+    fn wait_response() {
         let ContainerState::Exited(mut status) = exited(127) else { panic!("it has ended") };
         assert_eq!(serde_json::to_value(waited(&status)).unwrap(), serde_json::json!({"StatusCode": 127}));
         status.error = Some("no such program".to_owned());

@@ -11,7 +11,7 @@ use super::text::signed;
 use crate::decode::{DecodeError, Filters};
 use crate::error::ApiError;
 
-/// An event, with the fields that clients older than the current form read.
+/// An event, including the legacy fields that older clients read.
 #[derive(Debug, Clone, Serialize)]
 pub struct Message {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -33,7 +33,7 @@ impl Message {
 
 type Attributes = Vec<(&'static str, String)>;
 
-/// The words for what happened to a container: an end for want of memory is two messages.
+/// The actions for a container event. An OOM kill produces two messages.
 fn of_container(kind: &EventKind) -> Vec<(String, Attributes)> {
     let plain = |action: &str| vec![(action.to_owned(), Vec::new())];
     let with = |action: String, attributes: &[(&'static str, String)]| vec![(action, attributes.to_vec())];
@@ -45,7 +45,7 @@ fn of_container(kind: &EventKind) -> Vec<(String, Attributes)> {
             all.extend(with("die".to_owned(), &[("exitCode", status.code.to_string())]));
             all
         }
-        // It begins so, which is no change.
+        // `starting` is the initial state, not a change.
         EventKind::Health(Health::Starting) => Vec::new(),
         EventKind::Health(Health::Healthy) => plain("health_status: healthy"),
         EventKind::Health(Health::Unhealthy) => plain("health_status: unhealthy"),
@@ -189,7 +189,7 @@ fn message(
     id: &str,
     attributes: HashMap<String, String>,
 ) -> Message {
-    // Only containers and images had events when these fields were all that there was.
+    // The legacy fields exist only for container and image events.
     let is_old = matches!(typ, EventMessageTypeEnum::CONTAINER | EventMessageTypeEnum::IMAGE) && !id.is_empty();
     Message {
         status: is_old.then(|| action.clone()),
@@ -206,7 +206,7 @@ fn message(
     }
 }
 
-/// An event of the cluster.
+/// A cluster event.
 pub fn of_cluster(
     time: u64,
     typ: EventMessageTypeEnum,
@@ -219,18 +219,18 @@ pub fn of_cluster(
     made
 }
 
-/// Which events are asked for.
+/// Selects events.
 #[derive(Debug, Default)]
 pub struct EventFilter(Filters);
 
 impl EventFilter {
-    /// Reads the filters of `/events`.
+    /// Parses the filters of `/events`.
     pub fn decode(filters: Filters) -> Result<Self, ApiError> {
         for name in filters.names() {
             match name {
                 "type" | "container" | "event" | "label" | "image" | "network" | "volume" | "scope" => {}
                 "config" | "node" | "secret" | "service" => {}
-                // Of these this daemon has no events, so nothing fits.
+                // This daemon has no such events, so nothing matches.
                 "daemon" | "plugin" => {}
                 other => return Err(DecodeError::Filter { name: other.to_owned() }.into()),
             }
@@ -238,7 +238,7 @@ impl EventFilter {
         Ok(Self(filters))
     }
 
-    /// Whether a message is asked for.
+    /// Whether a message passes the filters.
     pub fn wants(&self, message: &Message) -> bool {
         let event = &message.message;
         let any = |name: &str, matches: &dyn Fn(&str) -> bool| {
@@ -251,7 +251,7 @@ impl EventFilter {
         let attributes = event.actor.as_ref().and_then(|actor| actor.attributes.as_ref());
         let attribute = |key: &str| attributes.and_then(|all| all.get(key)).map(String::as_str);
         let name = attribute("name");
-        // By its identifier or the beginning of that, or by its name.
+        // Match by id, id prefix or name.
         let is_called = |kind: &str, value: &str| {
             typ == kind && !value.is_empty() && (id.starts_with(value) || name == Some(value.trim_start_matches('/')))
         };
@@ -276,7 +276,7 @@ impl EventFilter {
     }
 }
 
-/// Whether an image is called so, with its tag or without.
+/// Whether an image matches a name, with or without its tag.
 fn is_image(image: &str, value: &str) -> bool {
     let short = |text: &str| match text.rsplit_once(':') {
         Some((name, tag)) if !tag.contains('/') => name.to_owned(),
@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_told_with_its_code() {
+    fn exit_event_includes_the_exit_code() {
         let all = messages(&ended(true));
         let words: Vec<&str> = all.iter().filter_map(|message| message.status.as_deref()).collect();
         assert_eq!(words, ["oom", "die"]);
@@ -325,7 +325,7 @@ mod tests {
     }
 
     #[test]
-    fn filters_choose() {
+    fn filters_select_events() {
         let message = &messages(&ended(false))[0];
         let wants = |text: &str| {
             let parameters = Parameters::new(vec![("filters".to_owned(), text.to_owned())]);
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn volumes_networks_and_images_are_told_in_dockers_words() {
+    fn volume_network_and_image_events_match_docker() {
         let container: stack_engine::container::ContainerId = "aa11".parse().unwrap();
         let kind = VolumeEvent::Mounted { container: container.clone(), target: "/x".to_owned(), read_only: true };
         let volume = told(Happening::Volume { name: "data".to_owned(), kind });

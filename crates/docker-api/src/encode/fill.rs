@@ -1,10 +1,10 @@
-//! Pure. Adds members that Docker's documents always have, even without a value. Clients read them without a check.
+//! Pure. Adds fields that Docker's documents always contain, even when empty. Clients read them without checking.
 
 use serde_json::{Value, json};
 
 use super::text::NEVER;
 
-/// Adds those of a container's document, as versions of the API before 1.52 have them.
+/// Fills in a container document, as in API versions before 1.52.
 pub fn container(document: &mut Value) {
     add(
         document,
@@ -25,7 +25,7 @@ pub fn container(document: &mut Value) {
     networks(document);
 }
 
-/// Adds those of the networks of a container.
+/// Fills in a container's networks.
 pub fn networks(document: &mut Value) {
     let networks = document.pointer_mut("/NetworkSettings/Networks").and_then(Value::as_object_mut);
     for network in networks.into_iter().flat_map(|networks| networks.values_mut()) {
@@ -39,7 +39,7 @@ pub fn networks(document: &mut Value) {
     }
 }
 
-/// Adds those of an image's document.
+/// Fills in an image document.
 pub fn image(document: &mut Value) {
     add(
         document,
@@ -53,7 +53,7 @@ pub fn image(document: &mut Value) {
     );
 }
 
-/// Adds the members of `usual` that are missing, at every depth that both have.
+/// Recursively adds the fields of `usual` that are missing.
 fn add(document: &mut Value, usual: Value) {
     let (Value::Object(members), Value::Object(usual)) = (document, usual) else { return };
     for (key, value) in usual {
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_there_stays_and_what_is_missing_comes() {
+    fn existing_fields_are_kept_and_missing_ones_added() {
         let mut document = json!({
             "LogPath": "/x", "HostConfig": {"Binds": ["a:/b"]}, "NetworkSettings": {"Networks": {"bridge": {"IPAddress": "1"}}},
         });

@@ -12,22 +12,22 @@ use stack_engine::image::{FoundImage, Image};
 
 use super::text::{familiar, signed};
 
-/// What a registry has found.
+/// Converts a search result.
 pub fn found(image: FoundImage) -> ImageSearchResponseItem {
     ImageSearchResponseItem {
         description: Some(image.description),
         is_official: Some(image.is_official),
-        // Registries build nothing by themselves any more.
+        // Registries no longer offer automated builds.
         is_automated: Some(false),
         name: Some(image.name),
         star_count: Some(image.star_count),
     }
 }
 
-/// An image's configuration as it was fetched: the OCI fields and those that only Docker has.
+/// An image's raw configuration: the OCI fields plus Docker's extensions.
 #[derive(Debug, Clone, Default, Deserialize)]
 pub struct Configuration {
-    /// How its containers run.
+    /// Default settings for containers.
     #[serde(default)]
     pub config: Option<ImageConfig>,
     #[serde(default)]
@@ -48,7 +48,7 @@ pub struct Configuration {
     history: Vec<Step>,
 }
 
-/// A step of an image's making, as its configuration tells it.
+/// An entry in the image's history.
 #[derive(Debug, Clone, Default, Deserialize)]
 struct Step {
     #[serde(default)]
@@ -68,7 +68,7 @@ struct RootFileSystem {
 }
 
 impl Configuration {
-    /// Reads the bytes of an image's configuration.
+    /// Parses an image's configuration.
     pub fn read(image: &Image) -> Result<Self, serde_json::Error> {
         serde_json::from_slice(&image.raw_config)
     }
@@ -78,12 +78,12 @@ fn names(all: &[String]) -> Vec<String> {
     all.iter().map(|name| familiar(name)).collect()
 }
 
-/// Seconds since the Unix epoch; 0 where an image does not say when it was made.
+/// Creation time in Unix seconds, or 0 if the image has none.
 pub fn created(image: &Image) -> i64 {
     created_at(image).as_second()
 }
 
-/// The same in full; the epoch where it does not say.
+/// Creation time, or the Unix epoch if the image has none.
 pub fn created_at(image: &Image) -> jiff::Timestamp {
     image.created.as_deref().and_then(|text| text.parse().ok()).unwrap_or_default()
 }
@@ -98,7 +98,7 @@ pub fn summary(image: &Image, configuration: &Configuration) -> ImageSummary {
         repo_digests: names(&image.repository_digests),
         created: created(image),
         size: signed(image.size_bytes),
-        // Not computed, in Docker's words.
+        // Docker's value for "not computed".
         shared_size: -1,
         labels: labels.unwrap_or_default(),
         containers: -1,
@@ -106,8 +106,8 @@ pub fn summary(image: &Image, configuration: &Configuration) -> ImageSummary {
     }
 }
 
-/// The answer of `/images/{name}/json`. docker-compose of version 1 makes no container anew without a field that newer versions
-/// of the API do not have any more; others pass it over.
+/// The response for `/images/{name}/json`. Includes a field removed from newer API versions, without which
+/// docker-compose v1 cannot recreate containers. Other clients ignore it.
 pub fn inspected(image: &Image, configuration: Configuration) -> Value {
     let mut document = serde_json::to_value(inspect(image, configuration)).unwrap_or_default();
     document["ContainerConfig"] = json!({ "Volumes": null, "Env": null, "Cmd": null, "Labels": null });
@@ -115,7 +115,7 @@ pub fn inspected(image: &Image, configuration: Configuration) -> Value {
 }
 
 fn inspect(image: &Image, configuration: Configuration) -> ImageInspect {
-    // What was said when it was made, also where only its history has it.
+    // Fall back to the comment in the history.
     let of_history = configuration.history.last().and_then(|step| step.comment.clone());
     let comment = configuration.comment.filter(|comment| !comment.is_empty()).or(of_history).unwrap_or_default();
     ImageInspect {
@@ -137,12 +137,12 @@ fn inspect(image: &Image, configuration: Configuration) -> ImageInspect {
     }
 }
 
-/// The answer of `/images/{name}/history`: how it was made, the last step first. Only the last one has an identifier.
+/// The response for `/images/{name}/history`, newest step first. Only that step has an id.
 pub fn history(image: &Image, configuration: &Configuration) -> Vec<HistoryResponseItem> {
     let mut sizes = image.layer_bytes.iter().copied();
     let mut steps = configuration.history.clone();
     let told = steps.iter().filter(|step| !step.empty_layer).count();
-    // Layers that no step tells of are shown all the same.
+    // Also show layers that have no history entry.
     steps.extend((told..image.layer_bytes.len()).map(|_| Step { created: image.created.clone(), ..Step::default() }));
     let mut rows: Vec<_> = steps
         .into_iter()
@@ -175,7 +175,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_with_what_only_docker_has() {
+    fn configuration_with_docker_extensions() {
         let configuration = read(
             r#"{"architecture":"amd64","os":"linux","rootfs":{"type":"layers","diff_ids":["sha256:aa"]},"history":[],
                 "config":{"Cmd":["sh"],"Entrypoint":null,"ExposedPorts":{"80/tcp":{}},"Volumes":{"/data":{}},

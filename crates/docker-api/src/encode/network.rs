@@ -13,12 +13,12 @@ use super::container::endpoint_id;
 use super::text::{NEVER, identifier, milliseconds};
 use crate::cluster::ClusterNetwork;
 
-/// The documents of all networks: those of this host that were made, and the kinds of attachment that every host has.
+/// The documents for all networks: those created on this host, and the predefined ones.
 pub fn networks(made: &[NetworkStatus], containers: &[Container]) -> Vec<NetworkInspect> {
     let names: HashMap<&str, &str> =
         containers.iter().map(|container| (container.id.as_str(), container.name.as_str())).collect();
     let mut all: Vec<NetworkInspect> = made.iter().map(|status| of_host(status, &names)).collect();
-    // It is made when the first container comes; clients expect it to be there.
+    // The default network is created with the first container, but clients expect it to always exist.
     if made.iter().all(|status| status.network.name != USUAL_NETWORK) {
         all.push(network(USUAL_NETWORK, "bridge"));
     }
@@ -42,12 +42,12 @@ pub fn networks(made: &[NetworkStatus], containers: &[Container]) -> Vec<Network
     all
 }
 
-/// The identifier of a network between hosts.
+/// The id of an overlay network.
 pub fn between_id(name: &str) -> String {
     identifier("network", name)
 }
 
-/// The document of a network between hosts, with the containers of this host that are on it, tasks of stacks among them.
+/// The document for an overlay network, with this host's attached containers, including stack tasks.
 pub fn between(
     found: &ClusterNetwork,
     containers: &[Container],
@@ -102,7 +102,7 @@ fn network(name: &str, driver: &str) -> NetworkInspect {
     NetworkInspect {
         name: Some(name.to_owned()),
         id: Some(identifier("network", name)),
-        // The engine does not keep it, and clients want a time.
+        // The engine does not store the creation time, but clients expect one.
         created: Some(NEVER.to_owned()),
         scope: Some("local".to_owned()),
         driver: Some(driver.to_owned()),
@@ -121,14 +121,14 @@ fn network(name: &str, driver: &str) -> NetworkInspect {
     }
 }
 
-/// The addresses of a subnet that no container gets.
+/// The reserved addresses of a subnet.
 fn auxiliary(settings: &NetworkSettings, subnet: IpNet) -> Option<HashMap<String, String>> {
     let of_subnet = settings.auxiliary.iter().filter(|(_, address)| subnet.contains(*address));
     let all: HashMap<String, String> = of_subnet.map(|(name, address)| (name.clone(), address.to_string())).collect();
     Some(all).filter(|all| !all.is_empty())
 }
 
-/// The document of settings that networks are made from.
+/// The document for a config-only network.
 pub fn template(template: &NetworkTemplate) -> NetworkInspect {
     let settings = &template.settings;
     let ipv4 = settings.subnet.map(|subnet| IpamConfig {
@@ -166,7 +166,7 @@ pub fn template(template: &NetworkTemplate) -> NetworkInspect {
     }
 }
 
-/// `names`: of containers, by their ids.
+/// `names` maps container ids to names.
 fn of_host(status: &NetworkStatus, names: &HashMap<&str, &str>) -> NetworkInspect {
     let record = &status.network;
     let settings = &record.settings;
@@ -222,7 +222,7 @@ fn of_host(status: &NetworkStatus, names: &HashMap<&str, &str>) -> NetworkInspec
     }
 }
 
-/// A volume whose data lies at `mountpoint`.
+/// A volume whose data is at `mountpoint`.
 pub fn volume(volume: &stack_engine::volume::Volume, mountpoint: String) -> Volume {
     Volume {
         name: volume.name.clone(),
@@ -243,7 +243,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bridges_and_what_every_host_has() {
+    fn bridges_and_predefined_networks() {
         let mut record =
             NetworkRecord::new("bridge", "stk0", "10.7.0.0/24".parse().unwrap(), "10.7.0.1".parse().unwrap());
         record.id = "ab".repeat(32);

@@ -5,7 +5,7 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::json;
 use stack_engine::copying::PathStat;
 
-/// Bits of Go's `os.FileMode` beside the permissions.
+/// The non-permission bits of Go's `os.FileMode`.
 const DIRECTORY: u32 = 1 << 31;
 const SYMLINK: u32 = 1 << 27;
 const DEVICE: u32 = 1 << 26;
@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_header_is_what_go_reads() {
+    fn header_matches_gos_format() {
         let stat = PathStat {
             name: b"tmp".to_vec(),
             size: 4096,

@@ -4,27 +4,27 @@ use serde_json::{Value, json};
 use stack_engine::image::{PullProgress, PushProgress};
 use stack_oci::Digest;
 
-/// A line that says something in general.
+/// A general status line.
 pub fn status(text: &str) -> Value {
     json!({ "status": text })
 }
 
-/// A line that says something of one thing.
+/// A status line for one item.
 pub fn status_of(id: &str, text: &str) -> Value {
     json!({ "status": text, "progressDetail": {}, "id": id })
 }
 
-/// The last line of a transfer that failed.
+/// The final line of a failed transfer.
 pub fn failure(message: &str) -> Value {
     json!({ "errorDetail": { "message": message }, "error": message })
 }
 
-/// How clients name a layer.
+/// The short layer id that clients display.
 pub fn short(digest: &Digest) -> String {
     digest.hex().chars().take(12).collect()
 }
 
-/// The line for a step of a pull; some steps have none.
+/// The line for a pull event, if it has one.
 pub fn pull(step: &PullProgress) -> Option<Value> {
     Some(match step {
         PullProgress::Resolved { .. } => return None,
@@ -40,7 +40,7 @@ pub fn pull(step: &PullProgress) -> Option<Value> {
     })
 }
 
-/// The line for a step of a push.
+/// The line for a push event.
 pub fn push(step: &PushProgress) -> Value {
     match step {
         PushProgress::Preparing { layer } => status_of(&short(layer), "Preparing"),
@@ -56,17 +56,17 @@ pub fn push(step: &PushProgress) -> Value {
     }
 }
 
-/// A bar as Docker draws it, for clients that print it as it is.
+/// A progress bar as Docker draws it, for clients that print it verbatim.
 fn bar(bytes: u64, total: u64) -> String {
     let filled = usize::try_from(bytes.saturating_mul(50) / total.max(1)).unwrap_or(50).min(50);
     let (done, left) = ("=".repeat(filled), " ".repeat(50 - filled));
     format!("[{done}>{left}]  {}/{}", size(bytes), size(total))
 }
 
-/// A size in decimal units, with four digits at most.
+/// Formats a size in decimal units, with at most four digits.
 pub fn size(bytes: u64) -> String {
     let mut units = ["B", "kB", "MB", "GB", "TB", "PB", "EB"].into_iter();
-    #[expect(clippy::cast_precision_loss, reason = "it is shown with four digits")]
+    #[expect(clippy::cast_precision_loss, reason = "only four digits are shown")]
     let mut value = bytes as f64;
     let mut unit = units.next().unwrap_or("B");
     while value >= 1000.0 {

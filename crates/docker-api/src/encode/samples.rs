@@ -43,7 +43,7 @@ pub fn running() -> ContainerState {
     ContainerState::Running { pid: 77, started_at: TIME + 1000 }
 }
 
-/// Ended by itself.
+/// Exited on its own.
 pub fn exited(code: i32) -> ContainerState {
     let started_at = Some(TIME + 1000);
     ContainerState::Exited(ExitStatus {

@@ -3,18 +3,17 @@
 use serde_json::{Map, Value, json};
 use stack_engine::cgroup::Statistics;
 
-/// One look at a container and its host.
+/// One sample of a container and its host.
 #[derive(Debug, Clone, Default)]
 pub struct Sample {
     /// Nanoseconds since the Unix epoch.
     pub time: u64,
-    /// Of the container.
     pub statistics: Statistics,
-    /// Processor time of the whole host, in nanoseconds.
+    /// CPU time of the whole host, in nanoseconds.
     pub host_cpu: u64,
 }
 
-/// The document for a look, with the one before it.
+/// The stats document for a sample and its predecessor.
 pub fn document(id: &str, name: &str, now: &Sample, before: &Sample, processors: u32, host_memory: u64) -> Value {
     let memory = memory(&now.statistics, host_memory);
     let devices = |value: &dyn Fn(&stack_engine::cgroup::DeviceTraffic) -> [u64; 2]| -> Vec<Value> {
@@ -95,11 +94,11 @@ fn memory(statistics: &Statistics, host_memory: u64) -> Value {
     memory
 }
 
-/// The first line of /proc/stat (proc(5)) in nanoseconds: all that the processors of a host have done and waited. `hertz` is
-/// the unit of that file.
+/// Total host CPU time, busy and idle, in nanoseconds, from the first line of /proc/stat (proc(5)). `hertz` is that
+/// file's tick rate.
 pub fn host_cpu(stat: &str, hertz: u64) -> u64 {
     let line = stat.lines().find_map(|line| line.strip_prefix("cpu "));
-    // The time of guests is in that of users already.
+    // Guest time is already included in user time.
     let ticks: u64 = line
         .into_iter()
         .flat_map(|line| line.split_whitespace().take(8))
@@ -114,7 +113,7 @@ mod tests {
     use stack_engine::cgroup::{CpuTimes, DeviceTraffic, InterfaceTraffic};
 
     #[test]
-    fn a_look_in_dockers_words() {
+    fn sample_matches_dockers_format() {
         let mut statistics = Statistics { memory_bytes: 5, pids: 2, ..Statistics::default() };
         statistics.cpu = CpuTimes { total: 30, user: 20, system: 10 };
         statistics.devices = vec![DeviceTraffic { major: 8, minor: 1, read_bytes: 4, ..DeviceTraffic::default() }];

@@ -15,35 +15,33 @@ use crate::DaemonInfo;
 use crate::host::Host;
 use crate::version::{DOCKER_RELEASE, NEWEST_TEXT, OLDEST_TEXT};
 
-/// How many containers are in which state.
+/// Container counts by state, and the image count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counts {
-    /// All of them.
     pub containers: usize,
-    /// Those that run.
+    /// Running containers.
     pub running: usize,
-    /// Those of them that are paused.
+    /// The running containers that are paused.
     pub paused: usize,
-    /// Images.
     pub images: usize,
 }
 
-/// What the host has that containers may be given or kept by.
+/// The host's devices and security features.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Hardware {
-    /// AppArmor confines containers.
+    /// Whether AppArmor confines containers.
     pub apparmor: bool,
-    /// Containers are labelled for SELinux.
+    /// Whether containers get SELinux labels.
     pub selinux: bool,
-    /// Where devices are described by name.
+    /// The directories with CDI specifications.
     pub cdi_directories: Vec<String>,
-    /// The devices that are described there.
+    /// The devices defined in them.
     pub devices: Vec<String>,
-    /// Whose users those of containers are.
+    /// The user namespace mode.
     pub users: UserNamespaces,
 }
 
-/// The architecture in Go's words, which Docker's clients compare images with.
+/// The architecture by its Go name, which Docker's clients compare with images.
 pub fn architecture() -> &'static str {
     match std::env::consts::ARCH {
         "x86_64" => "amd64",
@@ -53,7 +51,7 @@ pub fn architecture() -> &'static str {
     }
 }
 
-/// The answer of `/version`.
+/// The response for `/version`.
 pub fn version(daemon: &DaemonInfo, host: &Host) -> SystemVersion {
     let details = [
         ("ApiVersion", NEWEST_TEXT),
@@ -80,7 +78,7 @@ pub fn version(daemon: &DaemonInfo, host: &Host) -> SystemVersion {
             },
         ]),
         version: Some(DOCKER_RELEASE.to_owned()),
-        // Clients take them without asking whether they are there.
+        // Clients read these without checking that they exist.
         go_version: Some(String::new()),
         build_time: Some(String::new()),
         api_version: Some(NEWEST_TEXT.to_owned()),
@@ -93,7 +91,7 @@ pub fn version(daemon: &DaemonInfo, host: &Host) -> SystemVersion {
     }
 }
 
-/// The answer of `/info`.
+/// The response for `/info`.
 pub fn info(
     daemon: &DaemonInfo,
     host: &Host,
@@ -154,7 +152,7 @@ pub fn info(
         labels: Some(Vec::new()),
         experimental_build: Some(false),
         server_version: Some(DOCKER_RELEASE.to_owned()),
-        // Where an operator has given no other runtime these names, they mean the daemon's own.
+        // These names refer to the built-in runtime unless the operator has assigned them to another one.
         runtimes: Some(
             ["io.containerd.runc.v2", "runc", "stack"]
                 .map(|name| (name.to_owned(), own.clone()))
@@ -171,7 +169,7 @@ pub fn info(
             error: Some(String::new()),
             ..SwarmInfo::default()
         }),
-        // Containers go on when the daemon ends.
+        // Containers keep running when the daemon exits.
         live_restore_enabled: Some(true),
         init_binary: Some("stack-shim".to_owned()),
         security_options: Some(security_options(hardware.apparmor, hardware.selinux, hardware.users)),
@@ -188,7 +186,8 @@ pub fn info(
     }
 }
 
-/// What clients call the daemon's own runtime: Docker's name for it, unless an operator has given that to another one.
+/// The name of the built-in runtime for clients: Docker's default name, unless the operator has assigned that to
+/// another runtime.
 pub fn default_runtime(others: &Runtimes) -> &'static str {
     if others.contains_key("runc") { "stack" } else { "runc" }
 }

@@ -2,7 +2,7 @@
 
 use jiff::Timestamp;
 
-/// Docker's word for "never": the zero of Go's time.
+/// Docker's value for "never": Go's zero time.
 pub const NEVER: &str = "0001-01-01T00:00:00Z";
 
 /// Nanoseconds since the Unix epoch as RFC 3339 with all nine decimals.
@@ -20,7 +20,7 @@ pub fn seconds(milliseconds: u64) -> i64 {
     i64::try_from(milliseconds / 1000).unwrap_or(i64::MAX)
 }
 
-/// A span as people say it, in Docker's words: `About a minute`, `3 hours`.
+/// A human-readable duration in Docker's wording: `About a minute`, `3 hours`.
 pub fn span(seconds: u64) -> String {
     let (minutes, hours) = (seconds / 60, (seconds + 1800) / 3600);
     match () {
@@ -38,23 +38,23 @@ pub fn span(seconds: u64) -> String {
     }
 }
 
-/// A full name of an image as people write it: without Docker Hub and its library.
+/// The short form of an image name, without Docker Hub and `library/`.
 pub fn familiar(reference: &str) -> String {
     let rest = reference.strip_prefix("docker.io/").unwrap_or(reference);
     match rest.strip_prefix("library/") {
-        // Only Docker Hub has that library.
+        // `library/` is implicit only on Docker Hub.
         Some(short) if rest.len() != reference.len() => short.to_owned(),
         _ => rest.to_owned(),
     }
 }
 
-/// A name as it is written in place of an identifier that the engine does not have: 64 hexadecimal digits.
+/// Derives a 64-digit hex id from a name, for objects that have no id in the engine.
 pub fn identifier(kind: &str, name: &str) -> String {
     use sha2::{Digest as _, Sha256};
     hex::encode(Sha256::digest(format!("{kind}\0{name}")))
 }
 
-/// A number that Docker counts with a sign.
+/// Converts to the signed integers that Docker's API uses.
 pub fn signed(number: impl TryInto<i64>) -> i64 {
     number.try_into().unwrap_or(i64::MAX)
 }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_in_dockers_words() {
+    fn durations_match_dockers_wording() {
         let expected = [
             (0, "Less than a second"),
             (1, "1 second"),

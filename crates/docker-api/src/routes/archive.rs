@@ -16,13 +16,13 @@ use crate::error::ApiError;
 
 const STAT: HeaderName = HeaderName::from_static("x-docker-container-path-stat");
 
-/// The path that is asked for.
+/// The requested path.
 fn path(parameters: &Parameters) -> Result<String, DecodeError> {
     parameters.text("path").map(str::to_owned).ok_or(DecodeError::Missing { name: "path" })
 }
 
 fn with_stat(mut response: Response, stat: &PathStat) -> Response {
-    // Base64 is text that a header can have.
+    // Base64 is always a valid header value.
     if let Ok(value) = HeaderValue::from_str(&path_stat::header(stat)) {
         response.headers_mut().insert(STAT, value);
     }
@@ -33,7 +33,7 @@ fn archived(stream: ArchiveStream) -> Response {
     ([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(stream)).into_response()
 }
 
-/// `HEAD /containers/{id}/archive`: what is at a path.
+/// `HEAD /containers/{id}/archive`: stats a path.
 pub async fn head(
     State(daemon): State<Daemon>,
     Name(name): Name,
@@ -45,7 +45,7 @@ pub async fn head(
     Ok(with_stat(StatusCode::OK.into_response(), &stat))
 }
 
-/// `GET /containers/{id}/archive`: what is at a path, as an archive.
+/// `GET /containers/{id}/archive`: archives a path.
 pub async fn get(State(daemon): State<Daemon>, Name(name): Name, parameters: Parameters) -> Result<Response, ApiError> {
     let path = path(&parameters)?;
     let container = daemon.container(&name)?;
@@ -54,7 +54,7 @@ pub async fn get(State(daemon): State<Daemon>, Name(name): Name, parameters: Par
     Ok(with_stat(archived(stream), &stat))
 }
 
-/// `PUT /containers/{id}/archive`: an archive is unpacked into a directory.
+/// `PUT /containers/{id}/archive`: extracts an archive into a directory.
 pub async fn put(
     State(daemon): State<Daemon>,
     Name(name): Name,

@@ -27,13 +27,13 @@ use crate::error::ApiError;
 use crate::frame::{Channel, Framing, frame};
 use crate::version::ApiVersion;
 
-/// A client that takes nothing for so long is given up.
+/// A client that reads nothing for this long is disconnected.
 const STUCK: Duration = Duration::from_secs(60);
 
-/// How long the end of a process is waited for when its streams have ended.
+/// How long to wait for a process to exit after its streams have closed.
 const SETTLED: Duration = Duration::from_secs(5);
 
-/// What the client asked for.
+/// The client's attach options.
 struct AttachRequest {
     logs: bool,
     stream: bool,
@@ -55,27 +55,27 @@ impl AttachRequest {
     }
 }
 
-/// What happens with a client's input.
+/// How a client's input is handled.
 pub(super) struct InputRules {
-    /// There is somebody to give it to.
+    /// Whether the input is forwarded to the process.
     pub wanted: bool,
-    /// Its end is the end of the process's input.
+    /// Whether EOF from the client closes the process's stdin.
     pub ends: bool,
-    /// Keys that leave, where there is a terminal.
+    /// The detach keys, if there is a TTY.
     pub keys: Option<DetachKeys>,
 }
 
-/// How a conversation ended.
+/// How an attach session ended.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Left {
-    /// With the process, or the client went away.
+    /// The process exited or the client disconnected.
     Ended,
     /// The client pressed its detach keys.
     Detached,
 }
 
-/// Carries the streams until the process ends or the client leaves. A client that sees the end asks how it was, so the end
-/// is not shown before `ended` is.
+/// Proxies the streams until the process exits or the client leaves. Clients request the exit status as soon as they
+/// see EOF, so EOF is delayed until `ended` completes.
 pub(super) async fn carry(
     mut reader: impl AsyncRead + Send + Unpin + 'static,
     mut writer: impl AsyncWrite + Unpin,
@@ -89,24 +89,24 @@ pub(super) async fn carry(
         left = carry_input(&mut reader, input, rules) => left,
         result = carry_output(output, &mut writer, framing) => {
             if let Err(error) = result {
-                tracing::debug!(%error, "a client's streams have broken");
+                tracing::debug!(%error, "a client's attach streams failed");
             }
             Left::Ended
         }
     };
-    // One whose streams were cut off goes on, which a client may know.
+    // A process whose streams were closed may keep running, so do not wait forever.
     if left == Left::Ended && tokio::time::timeout(SETTLED, ended).await.is_err() {
-        tracing::debug!("the streams of a process have ended before it");
+        tracing::debug!("a process closed its streams before exiting");
     }
-    // The client may be gone.
+    // The client may have disconnected.
     let _ = writer.shutdown().await;
     take_rest(reader);
     left
 }
 
-/// Until a container has ended, or is gone.
+/// Waits until a container has exited or been removed.
 async fn container_ended(engine: &Engine, container: &Container) {
-    // One that is gone has ended.
+    // A removed container has also exited.
     let _ = engine.wait(&container.id).await;
 }
 
@@ -133,16 +133,17 @@ async fn write(writer: &mut (impl AsyncWrite + Unpin), bytes: &[u8]) -> io::Resu
     written.await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-/// Ends when the client leaves: by its keys, or by closing where that does not mean the end of the input alone.
+/// Returns when the client leaves, either with the detach keys or by closing its side, unless that only signals EOF on
+/// stdin.
 async fn carry_input(reader: &mut (impl AsyncRead + Unpin), mut input: AttachedInput, mut rules: InputRules) -> Left {
     let mut buffer = vec![0; 32 * 1024];
     loop {
         match reader.read(&mut buffer).await {
             Ok(0) => break,
             Err(error) => {
-                tracing::debug!(%error, "a client has gone");
+                tracing::debug!(%error, "a client disconnected");
                 if rules.wanted && rules.ends {
-                    // Whoever reads it shall not wait for a client that is gone.
+                    // Close stdin, so that the process does not wait for a disconnected client.
                     let _ = input.end().await;
                 }
                 return Left::Ended;
@@ -154,7 +155,7 @@ async fn carry_input(reader: &mut (impl AsyncRead + Unpin), mut input: AttachedI
                     None => (buffer[..length].to_vec(), false),
                 };
                 if input.write(&passed).await.is_err() {
-                    // It reads no more; what it says is still wanted.
+                    // The process closed its stdin, but its output is still needed.
                     rules.wanted = false;
                 }
                 if detached {
@@ -164,16 +165,16 @@ async fn carry_input(reader: &mut (impl AsyncRead + Unpin), mut input: AttachedI
         }
     }
     if rules.wanted && rules.ends {
-        // The process may have ended.
+        // The process may have exited.
         let _ = input.end().await;
     } else if rules.wanted {
         return Left::Ended;
     }
-    // The output goes on.
+    // Keep forwarding the output.
     std::future::pending().await
 }
 
-/// What the log has that was not sent: everything until `at`.
+/// Replays the log up to `at`.
 async fn write_log(
     engine: &Engine,
     container: &Container,
@@ -215,7 +216,7 @@ pub async fn attach(
     let attachment = if asked.stream { Some(daemon.engine.attach(&container.id, asked.wanted).await?) } else { None };
     let hijack = Hijack::of(&mut request);
     let rules = InputRules {
-        // Without a connection of its own a client has no input to send.
+        // A client can send input only on a hijacked connection.
         wanted: asked.wanted.input && hijack.has_connection(),
         ends: container.config.stdin_once && !tty,
         keys: tty.then_some(asked.keys),
@@ -227,7 +228,7 @@ pub async fn attach(
                 let at = attachment.as_ref().and_then(|attachment| attachment.at);
                 let written = write_log(&engine, &container, at, asked.wanted, framing, &mut writer).await;
                 if let Err(error) = written {
-                    tracing::debug!(%error, "a log could not be shown to its end");
+                    tracing::debug!(%error, "could not replay a log to its end");
                     return;
                 }
             }
@@ -239,7 +240,7 @@ pub async fn attach(
                     }
                 }
                 None => {
-                    // The client may be gone.
+                    // The client may have disconnected.
                     let _ = writer.shutdown().await;
                 }
             }
@@ -247,7 +248,7 @@ pub async fn attach(
     }))
 }
 
-/// `GET /containers/{id}/attach/ws`: binary messages of bytes, both ways, whatever stream they are of.
+/// `GET /containers/{id}/attach/ws`: binary messages in both directions, with all streams merged.
 pub async fn attach_socket(
     State(daemon): State<Daemon>,
     Name(name): Name,
@@ -266,7 +267,7 @@ pub async fn attach_socket(
     };
     let engine = daemon.engine.clone();
     Ok(upgrade.on_upgrade(move |socket| async move {
-        // The streams are carried as over any connection; only the ends of it are messages here.
+        // Reuse the regular stream handling, and translate to WebSocket messages at the edge.
         let (ours, theirs) = tokio::io::duplex(64 * 1024);
         let (reader, mut writer) = tokio::io::split(ours);
         let messages = tokio::spawn(carry_messages(socket, theirs));
@@ -287,12 +288,12 @@ pub async fn attach_socket(
             engine.tell_detached(&container.id);
         }
         if let Err(error) = messages.await {
-            tracing::debug!(%error, "a client's messages have broken");
+            tracing::debug!(%error, "a client's WebSocket failed");
         }
     }))
 }
 
-/// Bytes to messages and back, until either side ends.
+/// Converts between bytes and messages until either side closes.
 async fn carry_messages(socket: WebSocket, streams: tokio::io::DuplexStream) {
     let (mut to, mut from) = socket.split();
     let (mut reader, mut writer) = tokio::io::split(streams);
@@ -308,7 +309,7 @@ async fn carry_messages(socket: WebSocket, streams: tokio::io::DuplexStream) {
                 break;
             }
         }
-        // Nobody may read it any more.
+        // The reader may already be gone.
         let _ = writer.shutdown().await;
         std::future::pending::<()>().await;
     };
@@ -321,7 +322,7 @@ async fn carry_messages(socket: WebSocket, streams: tokio::io::DuplexStream) {
                 Ok(Err(_)) | Err(_) => return,
             }
         }
-        // The client may be gone.
+        // The client may have disconnected.
         let _ = to.send(Message::Close(None)).await;
     };
     tokio::select! {
@@ -335,7 +336,7 @@ pub(super) fn size(parameters: &Parameters) -> Result<TerminalSize, ApiError> {
     let side = |name: &str, side: &'static str| {
         let text = parameters.text(name).unwrap_or_default();
         match text.parse::<u32>() {
-            // More than the kernel counts.
+            // Clamp to the kernel's maximum.
             Ok(number) => Ok(u16::try_from(number).unwrap_or(u16::MAX)),
             Err(_) => Err(DecodeError::Size { side, value: text.chars().take(80).collect() }),
         }
@@ -358,7 +359,7 @@ pub async fn resize(
     Ok(StatusCode::OK)
 }
 
-/// The id of an exec in a path.
+/// Parses the exec id in a path.
 pub(super) fn exec_id(text: &str) -> Result<ExecId, ApiError> {
     text.parse().map_err(|_| ApiError::NoSuchExec { id: text.chars().take(80).collect() })
 }

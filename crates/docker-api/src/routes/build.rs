@@ -1,4 +1,4 @@
-//! `/build`: images from Dockerfiles, by the protocol of Docker's classic builder.
+//! `/build`: builds images with the protocol of Docker's classic builder.
 
 use std::sync::Arc;
 
@@ -28,10 +28,10 @@ use crate::encode::network::between_id;
 use crate::encode::progress::failure;
 use crate::error::ApiError;
 
-/// How many lines may wait for the client.
+/// Maximum number of lines queued for the client.
 const LINES: usize = 64;
 
-/// `POST /build`. The build ends when the client goes away.
+/// `POST /build`. The build is cancelled if the client disconnects.
 pub async fn build(
     State(daemon): State<Daemon>,
     parameters: Parameters,
@@ -54,7 +54,7 @@ pub async fn build(
     let context = match &asked.remote {
         Some(url) => {
             drain(body).await;
-            // This protocol has no SSH agents, so there is nothing to tell.
+            // This protocol has no SSH agents, so there are no notes to report.
             daemon.builder.fetch(url, None, drop).await?
         }
         None => daemon.builder.receive(body).await?,
@@ -79,22 +79,22 @@ pub async fn build(
     };
     let (events, mut heard) = mpsc::channel(LINES);
     let builder = daemon.builder.clone();
-    // It ends with whoever waits for it.
+    // Dropping the handle cancels the build.
     let building = AbortOnDropHandle::new(tokio::spawn(async move { builder.build(request, events).await }));
-    // Until something is told, a failure has a status of its own.
+    // A failure before the first event can still be reported with an HTTP status.
     let mut next = heard.recv().await;
     if next.is_none() {
         let image = building.await.map_err(|_| ApiError::Interrupted)??.image;
         return Ok(documents(tokio_stream::iter(last_lines(&image, &names, quiet))));
     }
-    // A client that does not read holds up its build.
+    // A client that stops reading blocks its build.
     let (answer, receiver) = mpsc::channel::<Value>(LINES);
     tokio::spawn(async move {
         let tell = async {
             let mut transcript = Transcript::default();
             while let Some(event) = next {
                 for line in transcript.lines(&event).into_iter().filter(|_| !quiet) {
-                    // Without a client the build ends below.
+                    // If the client disconnected, the build is cancelled below.
                     let _ = answer.send(line).await;
                 }
                 next = heard.recv().await;
@@ -117,7 +117,7 @@ pub async fn build(
     Ok(documents(ReceiverStream::new(receiver)))
 }
 
-/// What `--network` names: a container, or a network by its name, its id or the start of its id.
+/// Resolves `--network`: a container, or a network by name, id or id prefix.
 async fn step_network(daemon: &Daemon, wanted: &str) -> Result<StepNetwork, ApiError> {
     if let Some(name) = wanted.strip_prefix("container:") {
         return Ok(StepNetwork::Container(daemon.container(name)?.id));
@@ -134,7 +134,7 @@ async fn step_network(daemon: &Daemon, wanted: &str) -> Result<StepNetwork, ApiE
     Ok(StepNetwork::Named(Box::new(NetworkEndpoint { name, between_hosts, ..NetworkEndpoint::default() })))
 }
 
-/// Builds for a client with a session: Docker's CLI before buildx.
+/// Builds for a client with a session, such as Docker's CLI before buildx.
 fn with_session(daemon: &Daemon, session: String, asked: BuildRequest) -> Response {
     let BuildRequest { file, names, options, pull, quiet, resources, cache_from, network: _, remote: _ } = asked;
     let ask = SessionBuild { session, file, options, names: names.clone(), pull, resources, cache_from };
@@ -144,7 +144,7 @@ fn with_session(daemon: &Daemon, session: String, asked: BuildRequest) -> Respon
         let tell = async {
             while let Some(message) = heard.recv().await {
                 let line = json!({ "id": "moby.buildkit.trace", "aux": STANDARD.encode(message) });
-                // Without a client the build ends below.
+                // If the client disconnected, the build is cancelled below.
                 let _ = answer.send(line).await;
             }
         };
@@ -157,7 +157,7 @@ fn with_session(daemon: &Daemon, session: String, asked: BuildRequest) -> Respon
             Ok(image) => json!({ "id": "moby.image.id", "aux": { "ID": image.id.as_str() } }),
             Err(problem) => failure(&problem),
         };
-        // The client may have gone.
+        // The client may have disconnected.
         let _ = answer.send(last).await;
     });
     documents(ReceiverStream::new(receiver))

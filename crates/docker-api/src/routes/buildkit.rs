@@ -21,7 +21,7 @@ fn hijacked(request: &mut Request) -> Result<Hijack, ApiError> {
     Err(ApiError::Body { problem: format!("expected a request with `Connection: Upgrade` and `Upgrade: {PROTOCOL}`") })
 }
 
-/// `POST /grpc`: a client calls the host.
+/// `POST /grpc`: the connection on which a client calls the host.
 pub async fn serve(State(daemon): State<Daemon>, mut request: Request) -> Result<Response, ApiError> {
     let hijack = hijacked(&mut request)?;
     Ok(hijack.exchange(PROTOCOL, move |reader, writer| {
@@ -29,7 +29,7 @@ pub async fn serve(State(daemon): State<Daemon>, mut request: Request) -> Result
     }))
 }
 
-/// `POST /session`: the host calls a client.
+/// `POST /session`: the connection on which the host calls a client.
 pub async fn attend(State(daemon): State<Daemon>, mut request: Request) -> Result<Response, ApiError> {
     let header = |name: &str| {
         let values = request.headers().get_all(name).iter();

@@ -31,20 +31,20 @@ use crate::select::{self, ListRequest};
 use crate::{Daemon, error};
 
 impl Daemon {
-    /// The container that a path means.
+    /// Resolves the container named in a path.
     pub(super) fn container(&self, name: &str) -> Result<Container, ApiError> {
         select::container(&self.engine.meant_by(name), name)
     }
 
-    /// Whether somebody else on this host looks after a container.
+    /// Whether a container is managed by the agent.
     fn is_managed(&self, container: &Container) -> bool {
         container.labels.contains_key(crate::MANAGED)
     }
 
-    /// Shows the id of an image whose name was removed or means another image now. Reads the disk.
+    /// Shows the image id if the image's name was removed or now refers to another image. Reads from disk.
     fn with_current_image_names(&self, mut rows: Vec<ContainerSummary>) -> Vec<ContainerSummary> {
         let mut ids = HashMap::new();
-        // The image of a task is pinned by its cluster, and needs no name on this host.
+        // A task's image is pinned by the cluster and needs no name on this host.
         for row in
             rows.iter_mut().filter(|row| !row.labels.as_ref().is_some_and(|labels| labels.contains_key(crate::MANAGED)))
         {
@@ -56,7 +56,7 @@ impl Daemon {
         rows
     }
 
-    /// Where the volumes of a container lie, by name. Reads the disk.
+    /// The paths of a container's volumes, by name. Reads from disk.
     fn volume_paths(&self, container: &Container, image: Option<&ImageConfig>) -> HashMap<String, String> {
         let declared = image.and_then(|image| image.volumes.clone()).unwrap_or_default();
         let image = ImageDefaults { volumes: declared, ..ImageDefaults::default() };
@@ -67,7 +67,7 @@ impl Daemon {
         volumes_of(&container.id, &container.config, &image).into_iter().filter_map(with_path).collect()
     }
 
-    /// Everything that containers' documents need beside them. Reads the disk.
+    /// Gathers the extra data needed to describe containers. Reads from disk.
     fn subjects(&self, containers: Vec<Container>) -> Vec<Subject> {
         let known = self.engine.networks().records().into_iter();
         let network_ids: Arc<HashMap<String, String>> =
@@ -81,8 +81,11 @@ impl Daemon {
                     .map_err(|source| ApiError::ImageConfiguration { name: image.id.to_string(), source })?;
                 Ok((image, configuration))
             });
-            // A container outlives its image's names; what is not known any more is left out.
-            read.inspect_err(|problem| tracing::debug!(digest, problem = error::full_text(problem), "no image")).ok()
+            // A container can outlive its image, in which case those fields are omitted.
+            read.inspect_err(|problem| {
+                tracing::debug!(digest, problem = error::full_text(problem), "could not read a container's image")
+            })
+            .ok()
         };
         containers
             .into_iter()
@@ -93,7 +96,7 @@ impl Daemon {
                     known.as_ref().map_or_else(|| container.image_digest.clone(), |(image, _)| image.id.to_string());
                 let image = known.as_ref().and_then(|(_, configuration)| configuration.config.clone());
                 let volume_paths = self.volume_paths(&container, image.as_ref());
-                // Its addresses are released a moment after its exit.
+                // Its addresses are released shortly after it exits.
                 let has_exited = matches!(container.state, ContainerState::Exited(_));
                 let attachment = self
                     .engine
@@ -123,7 +126,7 @@ impl Daemon {
             .collect()
     }
 
-    /// The same, away from the threads that serve.
+    /// Like `subjects`, on a blocking thread.
     pub(super) async fn subjects_of(&self, containers: Vec<Container>) -> Result<Vec<Subject>, ApiError> {
         let daemon = self.clone();
         tokio::task::spawn_blocking(move || daemon.subjects(containers)).await.map_err(|_| ApiError::Interrupted)
@@ -190,7 +193,7 @@ pub async fn inspect(
     older_inspect(subject, &document).map(Json).map_err(|_| ApiError::Interrupted)
 }
 
-/// Refuses what only asks for something that cannot be done yet.
+/// Rejects parameters for features that are not supported yet.
 fn without(parameters: &Parameters, names: &[&str], route: &str) -> Result<(), ApiError> {
     match names.iter().find(|name| parameters.text(name).is_some()) {
         Some(name) => Err(ApiError::NotSupported { what: format!("the parameter `{name}` of {route}") }),
@@ -230,7 +233,7 @@ pub async fn stop(
         return Ok(StatusCode::NOT_MODIFIED);
     }
     let engine = daemon.engine.clone();
-    // On a task of its own: a client that goes away has asked for the stop all the same.
+    // Spawn a task, so that the stop completes even if the client disconnects.
     tokio::spawn(async move { engine.stop_with(&container.id, signal, grace).await })
         .await
         .map_err(|_| ApiError::Interrupted)??;
@@ -251,7 +254,7 @@ pub async fn restart(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// How long the end of a container that was killed is waited for.
+/// How long to wait for a killed container to exit.
 const LONGEST_END: Duration = Duration::from_secs(10);
 
 /// `POST /containers/{id}/kill`.
@@ -267,7 +270,7 @@ pub async fn kill(
     }
     daemon.engine.kill(&container.id, signal).await?;
     if signal == nix::libc::SIGKILL {
-        // What comes next may want it to have ended, as its removal does. One that the kernel holds is not waited for.
+        // Wait for the exit, which a following removal depends on. Give up if the process is stuck in the kernel.
         let _ = tokio::time::timeout(LONGEST_END, daemon.engine.wait(&container.id)).await;
     }
     Ok(StatusCode::NO_CONTENT)
@@ -302,7 +305,7 @@ pub async fn rename(
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// `POST /containers/{id}/update`: what the body has is changed, and the rest stays.
+/// `POST /containers/{id}/update`: changes only the fields in the body.
 pub async fn update(
     State(daemon): State<Daemon>,
     Name(name): Name,
@@ -315,7 +318,7 @@ pub async fn update(
     Ok(Json(ContainerUpdateResponse { warnings: Some(warnings) }))
 }
 
-/// `POST /containers/prune`: those that do not run.
+/// `POST /containers/prune`: removes stopped containers.
 pub async fn prune(
     State(daemon): State<Daemon>,
     parameters: Parameters,
@@ -326,7 +329,7 @@ pub async fn prune(
     let (mut removed, mut freed) = (Vec::new(), 0);
     for container in daemon.engine.list() {
         let is_over = matches!(container.state, ContainerState::Created | ContainerState::Exited(_));
-        // Those that others look after, the tasks of stacks among them, are not this one's to take away.
+        // Never prune managed containers, such as stack tasks.
         let is_free = is_over && !container.restarting && !daemon.is_managed(&container);
         let is_old = until.is_none_or(|until| signed(container.created_at) < until.as_millisecond());
         if !is_free || !is_old || !filters.match_labels(|key| container.labels.get(key).map(String::as_str)) {
@@ -338,7 +341,7 @@ pub async fn prune(
                 freed += size;
                 removed.push(container.id.to_string());
             }
-            // Somebody was quicker, or has started it.
+            // Another request removed or started it in the meantime.
             Err(RemoveError::Missing { .. } | RemoveError::Running { .. } | RemoveError::Restarting { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -347,7 +350,7 @@ pub async fn prune(
     Ok(Json(ContainerPruneResponse { containers_deleted: Some(removed), space_reclaimed: Some(signed(freed)) }))
 }
 
-/// `DELETE /containers/{id}/{alias}?link=1`: what a container calls another one is forgotten.
+/// `DELETE /containers/{id}/{alias}?link=1`: removes a link alias.
 pub async fn unlink(
     State(daemon): State<Daemon>,
     Path((name, alias)): Path<(String, String)>,
@@ -370,7 +373,7 @@ pub async fn remove(
     parameters: Parameters,
 ) -> Result<StatusCode, ApiError> {
     if parameters.flag("link") {
-        // Links are names that other containers have for one, and go with them.
+        // Links belong to the containers that declare them, and are removed with those.
         return Err(ApiError::NoSuchLink { name });
     }
     let options = RemoveOptions { force: parameters.flag("force"), volumes: parameters.flag("v") };

@@ -21,9 +21,9 @@ use crate::error::ApiError;
 use crate::version::ApiVersion;
 use crate::{names, select};
 
-/// How many drawn names are tried before one with a number behind it.
+/// Number of generated names to try before appending a digit.
 const PLAIN_NAMES: u32 = 6;
-/// How many names are drawn in all.
+/// Total number of generated names to try.
 const DRAWN_NAMES: u32 = 24;
 
 /// `POST /containers/create`.
@@ -51,7 +51,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(ContainerCreateResponse { id: id.to_string(), warnings: creation.warnings })))
 }
 
-/// A name as clients write it: with or without a slash before it.
+/// Parses a container name, with or without a leading slash.
 pub(super) fn container_name(text: &str) -> Result<String, DecodeError> {
     let name = text.strip_prefix('/').unwrap_or(text);
     if names::is_valid(name) {
@@ -61,7 +61,7 @@ pub(super) fn container_name(text: &str) -> Result<String, DecodeError> {
 }
 
 impl Daemon {
-    /// Volumes are filled when their container is first mounted, and the source of `--volumes-from` may never start.
+    /// Volumes are populated when their container is first mounted, but a `--volumes-from` source may never be started.
     async fn fill_data_containers(&self, asked: &CreateRequest) {
         for text in asked.volumes_from() {
             let name = text.rsplit_once(':').map_or(text.as_str(), |(name, _)| name);
@@ -69,12 +69,12 @@ impl Daemon {
             if source.starts == 0
                 && let Err(error) = self.engine.stat_path(&source.id, "/").await
             {
-                tracing::warn!(container = %source.id, %error, "cannot fill the volumes of a data container");
+                tracing::warn!(container = %source.id, %error, "cannot populate the volumes of a data container");
             }
         }
     }
 
-    /// What a request means on this host. Reads the disk, and makes the volumes that it names.
+    /// Translates a request for this host. Reads from disk and creates the volumes it references.
     fn decide(
         &self,
         asked: CreateRequest,
@@ -112,7 +112,7 @@ impl Daemon {
         Ok(creation)
     }
 
-    /// What a request may refer to.
+    /// Collects the host state that a request may refer to.
     fn world(&self, asked: &CreateRequest, image: &Image, between: &[ClusterNetwork]) -> World {
         let containers: Vec<Container> =
             asked.containers().iter().flat_map(|name| self.engine.meant_by(name)).collect();
@@ -150,7 +150,7 @@ impl Daemon {
         }
     }
 
-    /// Makes the container, under a name of its own if it was given none.
+    /// Creates the container, generating a name if none was given.
     async fn make(&self, name: Option<String>, creation: &Creation) -> Result<ContainerId, ApiError> {
         let is_drawn = name.is_none();
         let mut drawn = 0;
@@ -160,7 +160,7 @@ impl Daemon {
             let mut config = creation.config.clone();
             config.name = Some(name);
             let engine = self.engine.clone();
-            // On a task of its own: a client that goes away must not leave it half done.
+            // Spawn a task, so that a disconnecting client cannot leave it half done.
             let made = tokio::spawn(async move { engine.create(None, config).await });
             match made.await.map_err(|_| ApiError::Interrupted)? {
                 Ok(id) => return Ok(id),
@@ -174,15 +174,15 @@ impl Daemon {
     }
 }
 
-/// That something else is not there must not look as if the image were not.
+/// Rewrites not-found errors for other objects, so that clients do not mistake them for a missing image.
 fn needed(error: ApiError) -> ApiError {
     if error.status() == StatusCode::NOT_FOUND { CreationError::Needed(error.full_text()).into() } else { error }
 }
 
-/// A machine as clients name it, `linux/arm64` or `arm64`: in the words that images have for it.
+/// Parses and normalizes a platform such as `linux/arm64` or `arm64`.
 ///
 /// # Errors
-/// When there is no such system or processor.
+/// Fails if the OS or architecture is unknown.
 pub(super) fn decoded_platform(text: &str) -> Result<Platform, ApiError> {
     let known = |part: &str, all: &[&str]| all.contains(&part);
     let mut parts = text.split('/').map(str::to_ascii_lowercase);
@@ -204,27 +204,27 @@ pub(super) fn decoded_platform(text: &str) -> Result<Platform, ApiError> {
         return Err(DecodeError::Parameter {
             name: "platform",
             value: text.chars().take(80).collect(),
-            expected: "a system and a processor, such as linux/arm64",
+            expected: "an OS and an architecture, such as linux/arm64",
         }
         .into());
     }
     Ok(Platform { architecture, os, variant })
 }
 
-/// The systems that images are for.
+/// Known operating systems.
 const SYSTEMS: [&str; 5] = ["linux", "windows", "darwin", "freebsd", "wasi"];
-/// The processors that images are for.
+/// Known architectures.
 const ARCHITECTURES: [&str; 14] = [
     "386", "amd64", "arm", "arm64", "loong64", "mips", "mips64", "mips64le", "mipsle", "ppc64", "ppc64le", "riscv64",
     "s390x", "wasm",
 ];
 
-/// Whether an image is for the machine that was asked for: `linux/amd64`, or with a variant.
+/// Checks that an image matches the requested platform, such as `linux/amd64`, with an optional variant.
 pub(super) fn check_platform(image: &Image, name: &str, wanted: &str) -> Result<(), ApiError> {
     let (system, architecture) = (image.config.os().to_string(), image.config.architecture().to_string());
     let mut parts = wanted.split('/');
     let fits = |part: Option<&str>, own: &str| part.is_none_or(|part| part.is_empty() || part == own);
-    // A platform may be named by its machine alone.
+    // A platform may be given as a single component.
     let fine = match (parts.next(), parts.next()) {
         (Some(single), None) => [&system, &architecture].into_iter().any(|own| own == single),
         (first, second) => fits(first, &system) && fits(second, &architecture),

@@ -24,17 +24,17 @@ use crate::error::{ApiError, full_text};
 use crate::frame::{Channel, Framing, frame};
 use crate::version::ApiVersion;
 
-/// The answer of a route that makes something.
+/// The response of a route that creates an object.
 #[derive(serde::Serialize)]
 pub struct Made {
     #[serde(rename = "Id")]
     id: String,
 }
 
-/// No body is longer.
+/// Maximum body size.
 const LONGEST_BODY: usize = 8 << 20;
 
-/// A JSON body, whatever its content type says.
+/// Parses a JSON body regardless of its content type.
 pub(super) async fn body<T: DeserializeOwned + Default>(request: &mut Request) -> Result<T, ApiError> {
     let bytes = bytes(request).await?;
     if bytes.is_empty() {
@@ -43,14 +43,14 @@ pub(super) async fn body<T: DeserializeOwned + Default>(request: &mut Request) -
     json::read(&bytes)
 }
 
-/// The body of a request, of which the rest stays.
+/// Takes the body out of a request, leaving the rest intact.
 pub(super) async fn bytes(request: &mut Request) -> Result<Bytes, ApiError> {
     let body = http_body_util::Limited::new(std::mem::take(request.body_mut()), LONGEST_BODY);
     let collected = body.collect().await;
     Ok(collected.map_err(|error| ApiError::Body { problem: error.to_string() })?.to_bytes())
 }
 
-/// Environment variables of a list; those without a value are none.
+/// Parses a list of environment variables, dropping those without a value.
 fn environment(list: Option<Vec<String>>) -> BTreeMap<String, String> {
     let pairs = list.unwrap_or_default().into_iter();
     pairs.filter_map(|entry| entry.split_once('=').map(|(key, value)| (key.to_owned(), value.to_owned()))).collect()
@@ -75,7 +75,7 @@ pub async fn create(
     if arguments.is_empty() {
         return Err(ApiError::Body { problem: "No exec command specified".to_owned() });
     }
-    // They are looked at now, so that a mistake is said before anything runs.
+    // Validate the keys now, to report a mistake before anything runs.
     DetachKeys::decode(asked.detach_keys.as_deref().unwrap_or_default())?;
     let config = ExecConfig {
         arguments,
@@ -95,7 +95,7 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(Made { id: id.to_string() })))
 }
 
-/// What a client reads that sees an exec fail: `docker exec` prints it.
+/// The output for a failed exec, which `docker exec` prints.
 fn refusal(error: &ExecError) -> String {
     match error {
         ExecError::Command { source, .. } => {
@@ -137,7 +137,7 @@ pub async fn start(
         return Ok(StatusCode::OK.into_response());
     }
     let config = exec.config.clone();
-    // Only a client that says that it knows of the terminal takes the bare output.
+    // Send raw output only if the client also asked for a TTY.
     let framing = if config.tty && asked.tty.unwrap_or(false) { Framing::Raw } else { Framing::Multiplexed };
     let keys = DetachKeys::decode(config.detach_keys.as_deref().unwrap_or_default())?;
     let wanted = Attach { input: config.input, output: config.output, error: config.error, replay: false };
@@ -148,7 +148,7 @@ pub async fn start(
             match engine.exec_start(&exec.id, Some(wanted), console).await {
                 Ok(Some(attachment)) => {
                     let ended = async {
-                        // One that is forgotten has ended.
+                        // An exec that is no longer tracked has exited.
                         let _ = engine.exec_wait(&exec.id).await;
                     };
                     if carry(reader, writer, attachment, framing, rules, ended).await == Left::Detached {
@@ -158,7 +158,7 @@ pub async fn start(
                 Ok(None) => {}
                 Err(error) => {
                     let text = refusal(&error);
-                    // The client asks for the exit code next, whether it has got this or not.
+                    // The client requests the exit code next, whether or not it received this.
                     let _ = writer.write_all(&frame(framing, Channel::Output, &[text.as_bytes()])).await;
                     let _ = writer.shutdown().await;
                     take_rest(reader);
@@ -193,7 +193,7 @@ pub async fn inspect(State(daemon): State<Daemon>, Name(id): Name) -> Result<Jso
         ExecState::Created => (false, 0, None),
         ExecState::Starting => (true, 0, None),
         ExecState::Running { pid } => (true, i64::from(pid), None),
-        // What nobody knows is told as a kill, which is what it most likely was.
+        // Report an unknown exit code as a kill, which is the most likely cause.
         ExecState::Ended { code } => (false, 0, Some(i64::from(code.unwrap_or(137)))),
     };
     Ok(Json(ExecInspectResponse {

@@ -1,4 +1,4 @@
-//! Upgraded connections: after the head of the answer they carry the streams of a process in both directions.
+//! Hijacked connections, which carry a process's streams in both directions after the response head.
 
 use std::io;
 use std::os::fd::AsRawFd as _;
@@ -21,39 +21,38 @@ use crate::frame::Framing;
 use crate::listener::Connection;
 use crate::version::ApiVersion;
 
-/// From this version on the content type says whether a stream is in frames.
+/// Since this API version, the content type indicates whether a stream is multiplexed.
 const FRAMES_ARE_SAID: ApiVersion = ApiVersion { major: 1, minor: 42 };
-/// The timeout for a client's remaining input after the end of the output. A close with unread input resets the connection, and
-/// the client loses output.
+/// Timeout for draining a client's input after the output has ended. Closing with unread input resets the connection,
+/// and the client loses output.
 const LONGEST_REST: Duration = Duration::from_secs(10);
-/// The interval between checks of the socket's send queue.
+/// Interval between checks of the socket's send queue.
 const LOOK: Duration = Duration::from_millis(1);
-/// The largest number of checks.
+/// Maximum number of checks.
 const LOOKS: u32 = 500;
 
-/// What a client sends.
+/// Input from the client.
 pub(super) type Reader = Box<dyn AsyncRead + Send + Unpin>;
-/// What it gets.
+/// Output to the client.
 pub(super) type Writer = Box<dyn AsyncWrite + Send + Unpin>;
-/// A conversation on a connection.
+/// A session on a hijacked connection.
 pub(super) type BoxedFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// A connection that the client wants for itself, once it has been answered.
+/// A connection that the client asked to upgrade after the response.
 pub(super) struct Hijack(Option<OnUpgrade>);
 
 impl Hijack {
-    /// Of a request.
     pub fn of(request: &mut Request) -> Self {
         let asks = request.headers().contains_key(header::UPGRADE);
         Self(request.extensions_mut().remove::<OnUpgrade>().filter(|_| asks))
     }
 
-    /// Whether the client has asked for the connection. Without it has no input.
+    /// Whether the client requested an upgrade. Without one it cannot send input.
     pub fn has_connection(&self) -> bool {
         self.0.is_some()
     }
 
-    /// Answers with another protocol, and hands over the connection.
+    /// Switches protocols and hands over the connection.
     pub fn exchange(
         self,
         protocol: &'static str,
@@ -66,7 +65,7 @@ impl Hijack {
                         let (reader, writer) = halves(upgraded);
                         serve(reader, writer).await;
                     }
-                    Err(error) => tracing::debug!(%error, "a client has gone before its connection was its own"),
+                    Err(error) => tracing::debug!(%error, "a client disconnected before its connection was upgraded"),
                 }
             });
         }
@@ -74,8 +73,8 @@ impl Hijack {
         (StatusCode::SWITCHING_PROTOCOLS, headers).into_response()
     }
 
-    /// Answers, and serves `conversation` on the connection. A client that did not ask for the connection gets the output
-    /// as the answer's body, and has no input.
+    /// Responds and runs `conversation` on the connection. A client that did not request an upgrade gets the output as
+    /// the response body and cannot send input.
     pub fn serve(
         self,
         framing: Framing,
@@ -98,7 +97,7 @@ impl Hijack {
                     let (reader, writer) = halves(upgraded);
                     conversation(reader, writer).await;
                 }
-                Err(error) => tracing::debug!(%error, "a client has gone before its connection was its own"),
+                Err(error) => tracing::debug!(%error, "a client disconnected before its connection was upgraded"),
             }
         });
         let headers = [(header::CONTENT_TYPE, content), (header::CONNECTION, "Upgrade"), (header::UPGRADE, "tcp")];
@@ -124,7 +123,7 @@ fn halves(upgraded: Upgraded) -> (Reader, Writer) {
 /// Drains a client's remaining input in the background, so that the client can read all output.
 pub(super) fn take_rest(mut reader: impl AsyncRead + Send + Unpin + 'static) {
     tokio::spawn(async move {
-        // It may be gone, or never end.
+        // The client may have disconnected, or may never stop sending.
         let _ = tokio::time::timeout(LONGEST_REST, tokio::io::copy(&mut reader, &mut tokio::io::sink())).await;
     });
 }
@@ -133,7 +132,7 @@ pub(super) fn take_rest(mut reader: impl AsyncRead + Send + Unpin + 'static) {
 /// the rest of that buffer: docker-py, and with it Testcontainers and Ansible.
 struct AfterHead {
     writer: OwnedWriteHalf,
-    /// The timer for the next check and the number of checks left; `None`: the head was read.
+    /// The timer for the next check and the number of checks left. `None` once the head has been read.
     waits: Option<(Pin<Box<Sleep>>, u32)>,
 }
 
@@ -144,7 +143,7 @@ impl AfterHead {
 }
 
 nix::ioctl_read_bad!(
-    /// The size of a local socket's send queue: memory of data that the peer has not read.
+    /// The size of a local socket's send queue, which is the memory used by data that the peer has not read.
     unread_bytes,
     nix::libc::TIOCOUTQ,
     nix::libc::c_int
@@ -152,7 +151,7 @@ nix::ioctl_read_bad!(
 
 fn is_read(writer: &OwnedWriteHalf) -> bool {
     let mut left = 0;
-    // SAFETY: the descriptor is open as long as `writer` is there, and the call writes one number.
+    // SAFETY: the file descriptor stays open while `writer` is borrowed, and the call writes one integer.
     let asked = unsafe { unread_bytes(writer.as_ref().as_raw_fd(), &raw mut left) };
     asked.is_err() || left == 0
 }
@@ -189,7 +188,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn nothing_follows_the_head_before_it_was_read() {
+    async fn nothing_is_written_until_the_head_is_read() {
         let (ours, mut theirs) = UnixStream::pair().unwrap();
         let (_reader, mut writer) = ours.into_split();
         writer.write_all(b"head").await.unwrap();
@@ -205,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_reads_nothing_is_not_waited_for_for_ever() {
+    async fn waiting_for_a_client_that_never_reads_times_out() {
         let (ours, _theirs) = UnixStream::pair().unwrap();
         let (_reader, mut writer) = ours.into_split();
         writer.write_all(b"head").await.unwrap();

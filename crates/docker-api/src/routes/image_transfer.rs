@@ -1,4 +1,4 @@
-//! Pull, import, load and save of images. The answers are streams of JSON lines, as in Docker.
+//! Image pull, import, load and save. The responses are streams of JSON lines, as in Docker.
 
 use std::io;
 use std::time::Duration;
@@ -29,23 +29,23 @@ use crate::encode::progress::{failure, pull as step_line, push as push_line, sta
 use crate::encode::text::familiar;
 use crate::error::{ApiError, full_text};
 
-/// The most that is read of a refused body, in bytes, …
+/// Maximum number of bytes drained from a rejected body.
 const DRAINED: usize = 256 << 20;
-/// … and the longest time for it.
+/// Timeout for draining a rejected body.
 const DRAINING: Duration = Duration::from_secs(10);
 
-/// Lines of JSON, one document each.
+/// A response with one JSON document per line.
 fn lines(receiver: mpsc::UnboundedReceiver<Value>) -> Response {
     documents(UnboundedReceiverStream::new(receiver))
 }
 
-/// The same for any stream of documents.
+/// Like `lines`, for any stream of documents.
 pub(super) fn documents(stream: impl Stream<Item = Value> + Send + 'static) -> Response {
     let lines = stream.map(|line| Ok::<_, io::Error>(Bytes::from(format!("{line}\r\n"))));
     ([(header::CONTENT_TYPE, "application/json")], Body::from_stream(lines)).into_response()
 }
 
-/// The bytes of a request's body.
+/// A reader of the request body.
 pub(super) fn reader(body: Body) -> impl AsyncRead + Send + Unpin + 'static {
     let stream = body.into_data_stream().map_err(io::Error::other).map_ok(|bytes: Bytes| bytes);
     StreamReader::new(Box::pin(stream))
@@ -86,13 +86,13 @@ pub async fn create(
             }
         }
         Some(_) => {
-            Err(ApiError::NotSupported { what: "an import from an address (fetch it, and import the file)".to_owned() })
+            Err(ApiError::NotSupported { what: "importing from a URL (download it and import the file)".to_owned() })
         }
-        None => Err(ApiError::Body { problem: "neither `fromImage` nor `fromSrc` is there".to_owned() }),
+        None => Err(ApiError::Body { problem: "either `fromImage` or `fromSrc` is required".to_owned() }),
     }
 }
 
-/// The failure of a pull's first request, in Docker's words.
+/// Converts the failure of a pull's first request to Docker's wording.
 fn pull_error(reference: &Reference, error: PullError) -> ApiError {
     match error {
         PullError::Denied { .. } | PullError::Unauthorized { .. } => {
@@ -105,12 +105,12 @@ fn pull_error(reference: &Reference, error: PullError) -> ApiError {
     }
 }
 
-/// Whether a name has a tag or a digest; without, it means all tags of a repository.
+/// Whether a name has a tag or digest. Without one it means all tags of the repository.
 fn names_one(text: &str) -> bool {
     text.contains('@') || text.rsplit('/').next().is_some_and(|last| last.contains(':'))
 }
 
-/// Every tag of a repository, one after the other.
+/// Pulls every tag of a repository in sequence.
 async fn pull_all(
     daemon: Daemon,
     reference: Reference,
@@ -133,7 +133,7 @@ async fn pull_all(
                 let known = images.get(&one.to_string()).ok().map(|image| image.digest);
                 let _ = answer.send(status_of(&tag, &format!("Pulling from {}", one.repository())));
                 let told = |step: PullProgress| {
-                    // A client that is gone hears nothing; the pull goes on.
+                    // The pull continues if the client has disconnected.
                     step_line(&step).into_iter().for_each(|line| drop(answer.send(line)));
                 };
                 let image = images.pull(&one, credentials.as_ref(), &told).await?;
@@ -162,12 +162,12 @@ async fn pull(
     let name = reference.clone();
     let work = tokio::spawn(async move {
         let told = |step: PullProgress| {
-            // A client that is gone hears nothing; the pull goes on.
+            // The pull continues if the client has disconnected.
             let _ = sender.send(step);
         };
         daemon.engine.images().pull(&name, credentials.as_ref(), &told).await
     });
-    // Until something is known to come, a failure has a status of its own.
+    // A failure before the first progress event can still be reported with an HTTP status.
     let first = receiver.recv().await;
     let tag = reference.tag().map_or_else(|| reference.digest().map(ToString::to_string), |tag| Some(tag.to_owned()));
     let beginning = status_of(&tag.unwrap_or_default(), &format!("Pulling from {}", reference.repository()));
@@ -209,7 +209,7 @@ fn finish(answer: &mpsc::UnboundedSender<Value>, reference: &Reference, image: &
     let _ = answer.send(status(&format!("Status: {what} {}", reference.familiar())));
 }
 
-/// Reads what a client still sends, within limits: Docker's clients do not see an answer that comes before they have sent
+/// Drains the request body, within limits. Docker's clients miss a response that arrives before they have sent
 /// everything.
 pub(super) async fn drain(mut body: impl AsyncRead + Unpin) {
     let all = async {
@@ -222,7 +222,7 @@ pub(super) async fn drain(mut body: impl AsyncRead + Unpin) {
             }
         }
     };
-    // Whoever sends more or takes longer sees a broken connection.
+    // A client that exceeds the limits gets a broken connection.
     let _ = tokio::time::timeout(DRAINING, all).await;
 }
 
@@ -258,7 +258,7 @@ pub async fn load(State(daemon): State<Daemon>, request: Request) -> Result<Resp
     let (answer, receiver) = mpsc::unbounded_channel();
     let images = match daemon.engine.images().load(reader(request.into_body())).await {
         Ok(images) => images,
-        // Clients look for it in the stream.
+        // Clients expect the error in the stream.
         Err(error) => {
             let _ = answer.send(failure(&full_text(&ApiError::from(error))));
             return Ok(lines(receiver));
@@ -286,7 +286,7 @@ pub async fn get(State(daemon): State<Daemon>, parameters: Parameters) -> Result
     save(daemon, names, &parameters).await
 }
 
-/// Refuses another platform than the one that the images are for: there is one on a host.
+/// Rejects a platform that differs from the images' own, since a host stores only one.
 pub(super) fn check_named_platform(daemon: &Daemon, names: &[String], parameters: &Parameters) -> Result<(), ApiError> {
     #[derive(serde::Deserialize)]
     struct Wanted {
@@ -311,7 +311,7 @@ pub(super) fn check_named_platform(daemon: &Daemon, names: &[String], parameters
     Ok(())
 }
 
-/// An archive of images.
+/// Responds with an archive of images.
 pub(super) async fn save(daemon: Daemon, names: Vec<String>, parameters: &Parameters) -> Result<Response, ApiError> {
     check_named_platform(&daemon, &names, parameters)?;
     let saving = blocking(move || Ok(daemon.engine.images().saving(&names)?)).await?;
@@ -319,16 +319,17 @@ pub(super) async fn save(daemon: Daemon, names: Vec<String>, parameters: &Parame
     tokio::task::spawn_blocking(move || {
         match saving.write(&mut writer) {
             Ok(()) => {
-                // A client that is gone needs no end.
+                // Ignore the error if the client has disconnected.
                 let _ = writer.finish();
             }
-            Err(error) => tracing::warn!(error = full_text(&error), "an archive of images could not be written"),
+            Err(error) => tracing::warn!(error = full_text(&error), "could not write an image archive"),
         }
     });
     Ok(([(header::CONTENT_TYPE, "application/x-tar")], Body::from_stream(stream)).into_response())
 }
 
-/// `POST /images/{name}/push`: one tag, or all of a repository. What goes wrong is told in the stream, as Docker does.
+/// `POST /images/{name}/push`: pushes one tag or all tags of a repository. As in Docker, errors are reported in the
+/// stream.
 pub(super) fn push(
     daemon: Daemon,
     name: &str,
@@ -342,12 +343,12 @@ pub(super) fn push(
     let all = !names_one(&text);
     let reference: Reference = text.parse().map_err(|source| ApiError::Reference { text, source })?;
     let (answer, receiver) = mpsc::unbounded_channel();
-    // The name of a repository has no tag, so this is all of it.
+    // A repository name has no tag to strip.
     let repository = familiar(&reference.name());
     let _ = answer.send(status(&format!("The push refers to repository [{repository}]")));
     tokio::spawn(async move {
         let told = |step: PushProgress| {
-            // A client that is gone hears nothing; the push goes on.
+            // The push continues if the client has disconnected.
             let _ = answer.send(push_line(&step));
         };
         let outcome = daemon.engine.images().push(&reference, all, credentials.as_ref(), &told).await;

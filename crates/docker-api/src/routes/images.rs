@@ -25,14 +25,14 @@ use crate::error::{ApiError, full_text};
 use crate::lineage;
 use crate::{Daemon, surface};
 
-/// Work that reads the disk, away from the threads that serve.
+/// Runs disk I/O on a blocking thread.
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, ApiError> + Send + 'static,
 ) -> Result<T, ApiError> {
     tokio::task::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)?
 }
 
-/// Refuses filters that there are not.
+/// Rejects unknown filters.
 pub(super) fn only(filters: &Filters, known: &[&str]) -> Result<(), ApiError> {
     match filters.names().find(|name| !known.contains(name)) {
         Some(name) => Err(DecodeError::Filter { name: name.to_owned() }.into()),
@@ -40,7 +40,7 @@ pub(super) fn only(filters: &Filters, known: &[&str]) -> Result<(), ApiError> {
     }
 }
 
-/// A filter that is yes or no.
+/// Parses a boolean filter.
 pub(super) fn switch(filters: &Filters, name: &'static str) -> Result<Option<bool>, ApiError> {
     match filters.values(name).first().map(String::as_str) {
         None => Ok(None),
@@ -50,13 +50,13 @@ pub(super) fn switch(filters: &Filters, name: &'static str) -> Result<Option<boo
     }
 }
 
-/// What an image is called where it has no name: the beginning of its identifier.
+/// The short id, used to refer to an image without a name.
 fn short(image: &Image) -> String {
     image.id.hex().chars().take(12).collect()
 }
 
 impl Daemon {
-    /// The containers that were made of an image, or mount it.
+    /// The containers that were created from an image or mount it.
     pub(super) fn users_of(&self, image: &Image) -> Vec<Container> {
         let digest = image.digest.to_string();
         self.engine.list().into_iter().filter(|container| container.needs_image(&digest)).collect()
@@ -81,9 +81,9 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
         let shared = with_shared.then(|| shared_layers(&images));
         let mut rows = Vec::new();
         for image in &images {
-            // One damaged image does not hide the others; it is told when it is asked for itself.
+            // One corrupt image must not hide the others. The error is reported when that image is inspected.
             let configuration = Configuration::read(image).unwrap_or_else(|problem| {
-                tracing::warn!(image = %image.id, problem = full_text(&problem), "an image's configuration is damaged");
+                tracing::warn!(image = %image.id, problem = full_text(&problem), "an image's configuration is corrupt");
                 Configuration::default()
             });
             let mut row = summary(image, &configuration);
@@ -93,7 +93,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
             }
             let is_dangling = row.repo_tags.is_empty();
             if !patterns.is_empty() {
-                // Of several names those are shown that match.
+                // Show only the names that match.
                 row.repo_tags.retain(|tag| {
                     let repository = tag.rsplit_once(':').map_or(tag.as_str(), |(repository, _)| repository);
                     patterns.iter().any(|pattern| pattern.is_match(tag) || pattern.is_match(repository))
@@ -110,7 +110,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
             }
         }
         rows.sort_by(|one, other| (other.created, &one.id).cmp(&(one.created, &other.id)));
-        // An image that came twice, as a file and from a registry, is one.
+        // Merge an image that was both loaded from a file and pulled.
         rows.dedup_by(|next, row| {
             let is_same = next.id == row.id;
             if is_same {
@@ -124,7 +124,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
     .await
 }
 
-/// How many images have each layer.
+/// Counts the images that use each layer.
 pub(super) fn shared_layers(images: &[Image]) -> BTreeMap<PathBuf, usize> {
     let mut counts = BTreeMap::new();
     for layer in images.iter().flat_map(|image| image.layers.iter().collect::<BTreeSet<_>>()) {
@@ -133,13 +133,13 @@ pub(super) fn shared_layers(images: &[Image]) -> BTreeMap<PathBuf, usize> {
     counts
 }
 
-/// Bytes of an image's layers that other images have, too.
+/// The size of an image's layers that are shared with other images.
 pub(super) fn shared_size(image: &Image, counts: &BTreeMap<PathBuf, usize>) -> u64 {
     let layers = image.layers.iter().zip(&image.layer_bytes);
     layers.filter(|(layer, _)| counts.get(*layer).is_some_and(|count| *count > 1)).map(|(_, bytes)| bytes).sum()
 }
 
-/// A pattern over names as people write them: `*` and `?` stop at a slash.
+/// Compiles a glob over short image names. `*` and `?` do not match a slash.
 fn pattern(text: &str) -> Result<regex::Regex, ApiError> {
     let wrong = || DecodeError::FilterValue { name: "reference", value: text.chars().take(80).collect() };
     let mut expression = String::from("^");
@@ -155,7 +155,7 @@ fn pattern(text: &str) -> Result<regex::Regex, ApiError> {
     regex::RegexBuilder::new(&expression).size_limit(1 << 16).build().map_err(|_| wrong().into())
 }
 
-/// `GET /images/{name}/…`; the name may have parts of its own.
+/// `GET /images/{name}/…`. The name may contain slashes.
 pub async fn of_one(
     State(daemon): State<Daemon>,
     Name(rest): Name,
@@ -280,7 +280,7 @@ pub async fn remove(
                     "delete {image} (must be forced) - image is being used by stopped container {user}"
                 ));
             }
-            // Its containers keep its content; only its names go.
+            // Its containers still need the content, so only remove its names.
             (Some(_) | None, _) => {
                 let untagged = blocking(move || Ok(daemon.engine.images().untag(&name)?)).await?;
                 return Ok(Json(untagged.iter().map(|name| gone(Some(name), None)).collect()));
@@ -288,7 +288,7 @@ pub async fn remove(
         }
     }
     let removed = match daemon.engine.images().remove(&name, &|_| None).await {
-        // Somebody was quicker: it is gone, as was asked.
+        // Another request already removed it.
         Err(RemoveError::Select(SelectError::Missing { .. })) => return Ok(Json(Vec::new())),
         removed => removed?,
     };

@@ -18,19 +18,19 @@ use crate::error::{ApiError, full_text};
 use crate::frame::{Channel, Framing, HEAD, frame, put};
 use crate::version::ApiVersion;
 
-/// From this version on the content type says whether a stream is in frames.
+/// Since this API version, the content type indicates whether a stream is multiplexed.
 const FRAMES_ARE_SAID: ApiVersion = ApiVersion { major: 1, minor: 42 };
 
-/// Which lines are under way in another record.
+/// Tracks lines that continue across log records.
 #[derive(Debug, Default)]
 struct Lines {
     output: bool,
     error: bool,
-    /// What stands before each line, behind its time.
+    /// The prefix of each line, after the timestamp.
     details: String,
 }
 
-/// Labels and variables as Docker writes them: `a=1,b=2 `; a blank where there are none.
+/// Formats labels and variables as Docker does: `a=1,b=2 `, or a single space if there are none.
 fn details_text(details: &BTreeMap<String, String>, wanted: bool) -> String {
     if !wanted {
         return String::new();
@@ -50,7 +50,7 @@ fn details_text(details: &BTreeMap<String, String>, wanted: bool) -> String {
 }
 
 impl Lines {
-    /// Appends one record as the client gets it; nothing when it is of a stream that was not asked for.
+    /// Appends one record in wire format, unless its stream was not requested.
     fn write(&mut self, request: &LogsRequest, framing: Framing, record: &LogRecord, to: &mut BytesMut) {
         let (wanted, under_way, channel) = match record.source {
             Source::Stdout => (request.output, &mut self.output, Channel::Output),
@@ -91,7 +91,7 @@ pub async fn logs(
     let framing = if container.config.tty { Framing::Raw } else { Framing::Multiplexed };
     let lines = Lines { details: details_text(&details, parameters.flag("details")), ..Lines::default() };
     let records = daemon.engine.logs(&container.id, request.query.clone());
-    // What was read at once is sent at once.
+    // Send each batch of records as one chunk.
     let chunks =
         futures::stream::unfold((records, lines, request), move |(mut records, mut lines, request)| async move {
             loop {
@@ -111,10 +111,10 @@ pub async fn logs(
     Ok(([(header::CONTENT_TYPE, content)], Body::from_stream(chunks)).into_response())
 }
 
-/// The answer has begun, so that a failure is a part of it.
+/// The response has already started, so an error is sent in the stream.
 fn trouble(framing: Framing, error: &LogError) -> Bytes {
     let text = full_text(error);
-    tracing::warn!(text, "a log could not be read to its end");
+    tracing::warn!(text, "could not read a log to its end");
     frame(framing, Channel::Daemon, &[format!("Error grabbing logs: {text}\n").as_bytes()])
 }
 
@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_has_one_time_however_many_records_it_is_in() {
+    fn line_split_across_records_has_one_timestamp() {
         let pairs = ["stdout", "timestamps"].map(|name| (name.to_owned(), "1".to_owned()));
         let request = LogsRequest::decode(&Parameters::new(pairs.to_vec())).unwrap();
         let record = |source, text: &'static str| LogRecord {

@@ -1,4 +1,5 @@
-//! The handlers. Each one decodes, calls the engine and encodes. `surface` answers for all other routes.
+//! The handlers. Each one decodes the request, calls the engine and encodes the response. `surface` handles all other
+//! routes.
 
 mod archive;
 mod attach;
@@ -31,7 +32,7 @@ use crate::decode::{DecodeError, Parameters};
 use crate::error::ApiError;
 use crate::surface;
 
-/// All routes, without their version.
+/// All routes, without the version prefix.
 pub fn routes(daemon: Daemon) -> Router {
     let swarm = daemon.cluster.routes();
     Router::new()
@@ -106,7 +107,7 @@ async fn refuse(request: Request) -> Response {
     surface::refusal(request.method(), request.uri().path()).into_response()
 }
 
-/// The variable part of a path.
+/// The path parameter.
 pub struct Name(pub String);
 
 impl<S: Send + Sync> FromRequestParts<S> for Name {

@@ -24,33 +24,33 @@ use crate::encode::network as encode;
 use crate::encode::text::identifier;
 use crate::error::ApiError;
 
-/// A body that must be there.
+/// Parses a required body.
 async fn body<T: DeserializeOwned>(request: &mut Request) -> Result<T, ApiError> {
     json::read(&bytes(request).await?)
 }
 
-/// A network with the documents of all, as the rules of names and ids find it.
+/// A network's document, with the data needed to look it up by name or id.
 struct Found {
     document: NetworkInspect,
     status: Option<NetworkStatus>,
     between: Option<ClusterNetwork>,
-    /// It is settings that networks are made from.
+    /// Whether it is a config-only network.
     is_template: bool,
 }
 
 impl Daemon {
-    /// The networks between hosts. Where the cluster cannot be asked there are none: what is of this host is shown all the same.
+    /// The overlay networks. Empty if the cluster is unreachable, so that local networks can still be listed.
     pub(super) async fn networks_between_hosts(&self) -> Vec<ClusterNetwork> {
         if self.cluster.part().await == Part::None {
             return Vec::new();
         }
         self.cluster.networks().await.unwrap_or_else(|error| {
-            tracing::warn!(%error, "the overlay networks are unknown");
+            tracing::warn!(%error, "could not list the overlay networks");
             Vec::new()
         })
     }
 
-    /// A change of the cluster is only made where the cluster is decided on.
+    /// Fails unless this host is a controller, where cluster changes must be made.
     async fn as_controller(&self) -> Result<(), ApiError> {
         match self.cluster.part().await {
             Part::None => Err(ApiError::NoManager),
@@ -59,7 +59,7 @@ impl Daemon {
         }
     }
 
-    /// Every network of this host, as if nobody were on it.
+    /// All local networks, without their containers.
     pub(super) fn empty_networks(&self) -> Vec<NetworkStatus> {
         let records = self.engine.networks().records().into_iter();
         records.map(|network| NetworkStatus { network, containers: Vec::new() }).collect()
@@ -95,8 +95,8 @@ impl Daemon {
             .collect()
     }
 
-    /// By id, then by name, then by how its id begins; only of this scope where there is one. Of two networks of one name that of
-    /// this host comes first: what a stack makes takes no name away from who works on the host.
+    /// Looks up a network by id, then name, then id prefix, optionally within one scope. If two share a name the local
+    /// one wins, so a stack's network never shadows a local one.
     async fn network(&self, wanted: &str, with_containers: bool, scope: Option<&str>) -> Result<Found, ApiError> {
         let mut all = self.networks(with_containers).await;
         all.retain(|found| scope.is_none_or(|scope| found.document.scope.as_deref() == Some(scope)));
@@ -152,7 +152,7 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
     }
     let mut rows = daemon.networks(true).await;
     rows.retain(|row| wants(&filters, row, dangling));
-    // A list has no containers; they are asked for one by one.
+    // The list omits containers, which are reported only by inspect.
     let plain = rows.into_iter().map(|row| NetworkInspect { containers: Some([].into()), ..row.document });
     Ok(Json(plain.collect()))
 }
@@ -164,7 +164,7 @@ pub async fn inspect(
     parameters: Parameters,
 ) -> Result<Json<NetworkInspect>, ApiError> {
     let mut scope = parameters.text("scope").filter(|scope| !scope.is_empty());
-    // Clients look for the networks of a service in this scope.
+    // Clients look up a service's networks in this scope.
     let is_host = name == "host" || name == identifier("network", "host");
     if scope == Some("swarm") && is_host && daemon.cluster.part().await == Part::Controller {
         scope = None;
@@ -207,18 +207,18 @@ pub async fn create(
         return Err(NetworkError::Exists { name }.into());
     }
     if let Some(parent) = settings.driver.parent().filter(|_| settings.internal) {
-        let text = "is not used: the containers of an internal network reach each other alone";
+        let text = "is not used: containers on an internal network can only reach each other";
         warnings.push(format!("The parent {parent} {text}"));
     }
     let engine = daemon.engine.clone();
-    // On a task of its own: a client that goes away must not leave it half done.
+    // Spawn a task, so that a disconnecting client cannot leave it half done.
     let made = tokio::spawn(async move { engine.networks().make_network(&name, &settings).await });
     let network = made.await.map_err(|_| ApiError::Interrupted)??;
     Ok((StatusCode::CREATED, Json(NetworkCreateResponse { id: network.id, warning: warnings.join("; ") })))
 }
 
 impl Daemon {
-    /// Waits for those of these containers that have ended until they are off their networks. Whether there were any.
+    /// Waits until the exited containers among these have left their networks. Returns whether there were any.
     async fn ended_have_left(&self, ids: impl Iterator<Item = &str>) -> bool {
         let mut any = false;
         for id in ids.filter_map(|id| id.parse::<ContainerId>().ok()) {
@@ -308,7 +308,7 @@ pub async fn prune(
         }
         match daemon.engine.networks().remove_network(&network.name).await {
             Ok(()) => removed.push(network.name),
-            // Somebody joined it meanwhile.
+            // A container joined it in the meantime.
             Err(NetworkError::InUse { .. }) => {}
             Err(error) => return Err(error.into()),
         }
@@ -365,12 +365,12 @@ pub async fn disconnect(
     let found = daemon.network(&name, false, None).await?;
     let container = match daemon.container(&asked.container) {
         Ok(container) => container,
-        // What is not there is not on the network, which is all that force asks for.
+        // A missing container is not on the network, which is all that force requires.
         Err(ApiError::NoSuchContainer { .. }) if asked.force.unwrap_or(false) => return Ok(StatusCode::OK),
         Err(error) => return Err(error),
     };
     let network = found.document.name.unwrap_or_default();
-    // It may be on the other network of this name.
+    // The container may be on the other network with this name.
     let is_on =
         |endpoint: &NetworkEndpoint| endpoint.name == network && endpoint.between_hosts == found.between.is_some();
     let on_other = container.config.networks.iter().any(|endpoint| endpoint.name == network && !is_on(endpoint));

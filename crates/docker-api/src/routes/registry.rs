@@ -16,12 +16,12 @@ use crate::decode::{Parameters, json as body};
 use crate::error::ApiError;
 use crate::{Daemon, encode, surface};
 
-/// `POST /auth`: whether a registry takes a name and a password. They are kept by the client alone.
+/// `POST /auth`: checks credentials against a registry. Only the client stores them.
 pub async fn login(State(daemon): State<Daemon>, mut request: Request) -> Result<Response, ApiError> {
     let bytes = bytes(&mut request).await?;
-    // What is in it is not repeated.
+    // Do not echo the body, which contains a password.
     let login: Login = body::read(&bytes)
-        .map_err(|_| ApiError::Body { problem: "expected a name, a password and a registry".to_owned() })?;
+        .map_err(|_| ApiError::Body { problem: "expected a username, a password and a registry".to_owned() })?;
     let Some(credentials) = login.credentials() else {
         return Err(ApiError::Body { problem: "a login needs a `username` and a `password`".to_owned() });
     };
@@ -40,7 +40,7 @@ pub async fn login(State(daemon): State<Daemon>, mut request: Request) -> Result
     }
 }
 
-/// `GET /images/search`: what a registry finds by a term.
+/// `GET /images/search`: searches a registry.
 pub async fn search(
     State(daemon): State<Daemon>,
     parameters: Parameters,
@@ -50,7 +50,7 @@ pub async fn search(
     let header = request.headers().get("x-registry-auth").and_then(|value| value.to_str().ok());
     let credentials = registry_auth(header);
     if asked.is_automated == Some(true) {
-        // No registry builds images by itself any more.
+        // Registries no longer offer automated builds.
         return Ok(Json(Vec::new()));
     }
     let found = daemon.engine.images().search(&asked.term, asked.limit, credentials.as_ref()).await;
@@ -58,7 +58,7 @@ pub async fn search(
     Ok(Json(found.into_iter().filter(|image| asked.wants(image)).map(encode::image::found).collect()))
 }
 
-/// `GET /distribution/{name}/json`: what a registry has under a name.
+/// `GET /distribution/{name}/json`: describes an image in a registry.
 pub async fn inspect(
     State(daemon): State<Daemon>,
     Name(rest): Name,
@@ -77,7 +77,7 @@ pub async fn inspect(
     let document = parsed(&bytes)?;
     let platforms: Vec<Value> = match (document["manifests"].as_array(), document["config"]["digest"].as_str()) {
         (Some(all), _) => all.iter().filter_map(|one| one.get("platform").cloned()).collect(),
-        // Of a manifest its configuration says for which machine it is.
+        // For a single manifest, the platform comes from its configuration.
         (None, Some(configuration)) => {
             let bytes = daemon.engine.images().document(&reference, configuration, credentials.as_ref()).await?;
             let Value::Object(mut configuration) = parsed(&bytes)? else { return Err(ApiError::Interrupted) };

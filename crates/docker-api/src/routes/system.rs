@@ -29,7 +29,7 @@ pub async fn ping() -> impl IntoResponse {
         (header::CONTENT_TYPE, "text/plain; charset=utf-8"),
         (header::CACHE_CONTROL, "no-cache, no-store, must-revalidate"),
         (header::PRAGMA, "no-cache"),
-        // The classic builder: clients then do not use BuildKit by themselves.
+        // Version 2 makes clients use BuildKit by default.
         (HeaderName::from_static("builder-version"), "2"),
     ];
     (fresh, "OK")
@@ -79,7 +79,7 @@ pub async fn info(
     tokio::task::spawn_blocking(work).await.map_err(|_| ApiError::Interrupted)?
 }
 
-/// `GET /events`: what happened `since` a time, and what happens until `until`, one JSON document after another.
+/// `GET /events`: streams the events between `since` and `until` as JSON documents.
 pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Response, ApiError> {
     let filter = EventFilter::decode(parameters.filters()?)?;
     let now = jiff::Timestamp::now();
@@ -91,14 +91,14 @@ pub async fn events(State(daemon): State<Daemon>, parameters: Parameters) -> Res
             DecodeError::Parameter { name: "since", value, expected: "a time that is not after `until`" }.into()
         );
     }
-    // Either bound asks for the past, too.
+    // Setting either bound also requests past events.
     let since = since.unwrap_or(if until.is_some() { 0 } else { u64::MAX });
     let (of_host, coming_of_host) = daemon.engine.events().since(since);
     let (mut past, coming_of_cluster) = daemon.cluster.events(since);
     past.extend(of_host.iter().flat_map(messages));
     past.sort_by_key(Message::time);
     let coming_of_host = BroadcastStream::new(coming_of_host).map_ok(|event| Arc::from(messages(&event)));
-    // The client has missed some and should know: its stream breaks, and it asks anew.
+    // If the client missed events, fail its stream so that it notices and reconnects.
     let coming = futures::stream::select(coming_of_host, BroadcastStream::new(coming_of_cluster))
         .map_err(|missed| io::Error::other(format!("events were missed: {missed}")));
     let left = until.map(|until| {

@@ -31,7 +31,7 @@ use crate::encode::text::signed;
 use crate::error::ApiError;
 use crate::top::{self, Columns};
 
-/// Between two looks.
+/// Interval between samples.
 const PERIOD: Duration = Duration::from_secs(1);
 
 fn now() -> u64 {
@@ -52,7 +52,7 @@ impl Daemon {
     }
 }
 
-/// `GET /containers/{id}/stats`: once a second, or once. A container that does not run uses nothing.
+/// `GET /containers/{id}/stats`: one sample, or one per second. A stopped container reports zero usage.
 pub async fn stats(
     State(daemon): State<Daemon>,
     Name(name): Name,
@@ -67,7 +67,7 @@ pub async fn stats(
     let shown = move |now: &Sample, before: &Sample| document(id.as_str(), &name, now, before, processors, host_memory);
     if !streams {
         let mut before = Sample::default();
-        // Two looks make a share of the processors; who wants one at once says so.
+        // The CPU percentage needs two samples. Clients that want an immediate response set `one-shot`.
         if !parameters.flag("one-shot") && matches!(container.state, ContainerState::Running { .. }) {
             before = daemon.sample(&container.id).await;
             tokio::time::sleep(PERIOD).await;
@@ -86,7 +86,7 @@ pub async fn stats(
             }
             let sample = daemon.sample(&id).await;
             let line = format!("{}\n", shown(&sample, &before));
-            // A container that is gone has no more to tell.
+            // End the stream once the container is removed.
             let over = daemon.engine.inspect(&id).is_none();
             Some((Ok::<_, io::Error>(Bytes::from(line)), (sample, over)))
         }
@@ -114,7 +114,7 @@ pub async fn top(
     .await
 }
 
-/// `GET /system/df`: what lies on the disk.
+/// `GET /system/df`: disk usage.
 pub async fn disk(State(daemon): State<Daemon>, parameters: Parameters) -> Result<Json<Value>, ApiError> {
     let kinds = parameters.all("type");
     let wants = move |kind: &str| kinds.is_empty() || kinds.iter().any(|wanted| wanted == kind);
@@ -136,7 +136,7 @@ pub async fn disk(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
                 serde_json::to_value(row).unwrap_or_default()
             })
             .collect();
-        // Each layer once, however many images have it.
+        // Count each layer once, even if images share it.
         let mut layers: std::collections::BTreeMap<&std::path::Path, u64> = std::collections::BTreeMap::new();
         for image in &images {
             layers.extend(image.layers.iter().map(std::path::PathBuf::as_path).zip(image.layer_bytes.iter().copied()));
@@ -189,17 +189,17 @@ fn container_row(container: &Container, own: u64) -> Value {
     })
 }
 
-/// The list of changes on its way to a client, which is never in memory as a whole.
+/// Streams the list of changes to a client without holding it in memory.
 struct ChangesWriter {
     writer: PieceWriter,
-    /// Tells that there is a first change.
+    /// Signals the first change.
     begun: Option<oneshot::Sender<()>>,
 }
 
 impl ChangesWriter {
     fn write(&mut self, path: &Path, difference: Difference) -> io::Result<()> {
         let change = FilesystemChange {
-            // Docker has texts for paths, too: what is no text has marks in its place.
+            // Docker reports paths as strings, with replacement characters for invalid UTF-8.
             path: path.to_string_lossy().into_owned(),
             kind: match difference {
                 Difference::Changed => ChangeType::_0,
@@ -209,7 +209,7 @@ impl ChangesWriter {
         };
         match self.begun.take() {
             Some(begun) => {
-                // Whoever does not wait for it has gone, which the next piece shows.
+                // If the receiver is gone, the next write fails.
                 let _ = begun.send(());
                 self.writer.write_all(b"[")?;
             }
@@ -224,8 +224,8 @@ impl ChangesWriter {
     }
 }
 
-/// `GET /containers/{id}/changes`: what a container has changed in its file system. Nothing is `null`, as with Docker. What
-/// fails before the first change is an answer; what fails later breaks the list off.
+/// `GET /containers/{id}/changes`: the container's file system changes, or `null` if there are none, as in Docker. An
+/// error before the first change is returned as an error response; a later one aborts the list.
 pub async fn changes(State(daemon): State<Daemon>, Name(name): Name) -> Result<Response, ApiError> {
     let container = daemon.container(&name)?;
     let (writer, stream) = outgoing(CancellationToken::new());
@@ -240,7 +240,7 @@ pub async fn changes(State(daemon): State<Daemon>, Name(name): Name) -> Result<R
         let found = daemon.engine.differences(&container.id, tell).await;
         found.ok_or(ApiError::NoSuchContainer { name })?.map_err(ApiError::Changes)?;
         let whole = changes.lock().unwrap_or_else(PoisonError::into_inner).take();
-        // A list that nobody has begun is not sent.
+        // Finish the list only if it was started.
         match whole.filter(|changes| changes.begun.is_none()) {
             Some(changes) => tokio::task::spawn_blocking(|| changes.finish())
                 .await

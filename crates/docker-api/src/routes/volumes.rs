@@ -52,7 +52,8 @@ pub async fn list(State(daemon): State<Daemon>, parameters: Parameters) -> Resul
     .await
 }
 
-/// No volume has an invalid name. `docker inspect` tries a name as each kind of object, and goes on only after a 404.
+/// Reports an invalid name as missing. `docker inspect` tries a name as each kind of object, and continues only after a
+/// 404.
 fn as_lookup(error: VolumeError) -> VolumeError {
     match error {
         VolumeError::Name { name, .. } => VolumeError::Missing { name },
@@ -69,7 +70,7 @@ pub async fn inspect(State(daemon): State<Daemon>, Name(name): Name) -> Result<J
     .await
 }
 
-/// `POST /volumes/create`: one that is there already is answered as it is.
+/// `POST /volumes/create`: an existing volume is returned unchanged.
 pub async fn create(
     State(daemon): State<Daemon>,
     mut request: Request,
@@ -100,7 +101,7 @@ pub async fn create(
     .await
 }
 
-/// What Docker marks volumes with that were given no name.
+/// The label that Docker puts on anonymous volumes.
 const ANONYMOUS: &str = "com.docker.volume.anonymous";
 
 /// `DELETE /volumes/{name}`.
@@ -120,10 +121,10 @@ pub async fn remove(
     .await
 }
 
-/// Before this version, every volume that no container has was meant.
+/// Before this API version, prune removed all unused volumes, including named ones.
 const NAMED_VOLUMES_STAY: ApiVersion = ApiVersion { major: 1, minor: 42 };
 
-/// `POST /volumes/prune`: those without a name of their own, or with the filter `all` every one that no container has.
+/// `POST /volumes/prune`: removes unused anonymous volumes, or all unused volumes with the `all` filter.
 pub async fn prune(
     State(daemon): State<Daemon>,
     Extension(version): Extension<ApiVersion>,
@@ -146,7 +147,7 @@ pub async fn prune(
                     freed += size;
                     removed.push(volume.name);
                 }
-                // Another request has mounted or removed it meanwhile, or a service without tasks needs it.
+                // Another request mounted or removed it in the meantime, or a service without tasks needs it.
                 Err(VolumeError::InUse { .. } | VolumeError::Missing { .. } | VolumeError::Kept { .. }) => {}
                 Err(error) => return Err(error.into()),
             }

@@ -17,14 +17,15 @@ use crate::decode::{Parameters, WaitCondition};
 use crate::encode::container::waited;
 use crate::error::ApiError;
 
-/// `POST /containers/{id}/wait`. The head of the answer comes at once, so that a client knows that it is being waited.
+/// `POST /containers/{id}/wait`. The response head is sent immediately, so that the client knows the wait is
+/// registered.
 pub async fn wait(
     State(daemon): State<Daemon>,
     Name(name): Name,
     parameters: Parameters,
 ) -> Result<Response, ApiError> {
     let condition = WaitCondition::decode(&parameters)?;
-    // Before the container is looked at, so that nothing happens unseen in between.
+    // Subscribe before inspecting the container, so that no event is missed.
     let events = daemon.engine.events().listen();
     let container = daemon.container(&name)?;
     let body = futures::stream::once(async move {
@@ -34,12 +35,12 @@ pub async fn wait(
     Ok(([(header::CONTENT_TYPE, "application/json")], Body::from_stream(body)).into_response())
 }
 
-/// What is said of a container that never ran or is gone before its end was seen.
+/// The status for a container that never ran, or was removed before its exit was observed.
 fn unseen() -> ExitStatus {
     ExitStatus { code: 0, signal: None, oom: false, started_at: None, finished_at: 0, error: None }
 }
 
-/// The newest end of a container that has been told until now.
+/// The container's most recent exit among the events received so far.
 fn told(events: &mut Receiver<Event>, id: &ContainerId) -> Option<ExitStatus> {
     let mut found = None;
     loop {
@@ -73,7 +74,7 @@ async fn ended(
         }
         return match engine.wait(id).await {
             Ok(status) => status,
-            // It was removed at once after its end, which the events still tell.
+            // It was removed right after exiting, but the events still have its status.
             Err(WaitError::Missing { .. }) => told(&mut events, id).unwrap_or(last),
         };
     }
@@ -93,7 +94,7 @@ async fn ended(
             }
             Ok(_) => {}
             Err(RecvError::Closed) => return last,
-            // Some were missed: what is now says whether the one that is waited for was among them.
+            // Events were missed, so check the current state to see whether the awaited one was among them.
             Err(RecvError::Lagged(_)) => match engine.inspect(id).map(|container| container.state) {
                 None => return last,
                 Some(ContainerState::Exited(status)) => {

@@ -16,12 +16,12 @@ use crate::project::{Project, import_box};
 use crate::served::{Served, served, until};
 use crate::support::PATIENCE;
 
-/// What the small disk has.
+/// Size of the small disk.
 const DISK: &str = "size=64m";
-/// What builds leave free there.
+/// The space that builds must leave free on it.
 const FREE: u64 = 16 << 20;
 
-/// A small disk. It is unmounted when this is dropped.
+/// A small disk, unmounted on drop.
 struct Disk(PathBuf);
 
 impl Disk {
@@ -56,7 +56,7 @@ fn gzip(content: &[u8]) -> Vec<u8> {
     encoder.finish().unwrap()
 }
 
-/// Builds a context: the problem, and what the commands write.
+/// Runs a build that must fail. Returns the error and the commands' output.
 async fn fails(builder: &Builder, files: &[(&str, &[u8])]) -> (BuildError, String) {
     let context = match builder.receive(std::io::Cursor::new(archive(files))).await {
         Ok(context) => context,
@@ -86,7 +86,7 @@ async fn fails(builder: &Builder, files: &[(&str, &[u8])]) -> (BuildError, Strin
     (error, told.await.unwrap())
 }
 
-/// An archive with one file that is only a hole.
+/// An archive with one fully sparse file.
 fn sparse(directory: &Path) -> Vec<u8> {
     std::fs::File::create(directory.join("hole")).unwrap().set_len(100 << 30).unwrap();
     let output = Command::new("tar").args(["-cSf", "-", "hole"]).current_dir(directory).output().unwrap();
@@ -95,14 +95,14 @@ fn sparse(directory: &Path) -> Vec<u8> {
 }
 
 #[test]
-fn a_build_cannot_use_up_the_host() {
+fn build_cannot_exhaust_the_host() {
     served("build-limits", async |served| {
         import_box(&served).await;
         let disk = Disk::new(&served);
         let limits = Limits { free_bytes: FREE, processes: 50 };
         let builder = Builder::new(served.engine.clone(), &disk.0.join("build")).with_limits(limits);
 
-        // The command writes to the disk of the builder, and then waits to be stopped.
+        // The command fills the builder's disk and then waits to be stopped.
         let text = b"FROM box:1\nRUN --mount=type=cache,target=/c head -c 55000000 /dev/zero > /c/x; sleep 600\n";
         let (error, _) = fails(&builder, &[("Dockerfile", text)]).await;
         assert!(
@@ -110,7 +110,7 @@ fn a_build_cannot_use_up_the_host() {
             "{}",
             stack_faults::full_text(&error)
         );
-        // The command may still write.
+        // The command may still be writing.
         let free = async || {
             let _ = std::fs::remove_dir_all(disk.0.join("build/mounts"));
             nix::sys::statvfs::statvfs(&disk.0)
@@ -131,11 +131,11 @@ fn a_build_cannot_use_up_the_host() {
         for bomb in [gzip(&archive(&[("zeros", &zeros)])), gzip(&sparse(&served.root))] {
             let (error, _) = fails(&builder, &[("Dockerfile", add), ("archive", &bomb)]).await;
             let text = error.to_string();
-            assert!(text.starts_with("line 2: the files need more than the 4"), "{text}");
+            assert!(text.starts_with("line 2: the files exceed the 4"), "{text}");
         }
         let context = gzip(&archive(&[("Dockerfile", add), ("zeros", &zeros)]));
         let error = builder.receive(std::io::Cursor::new(context)).await.err().expect("it is too large");
-        assert!(stack_faults::full_text(&error).contains("the files need more than"), "{error:?}");
+        assert!(stack_faults::full_text(&error).contains("the files exceed"), "{error:?}");
         drop(disk);
     });
 }
@@ -196,6 +196,6 @@ fn a_dockerfile_can_have_many_megabytes() {
         assert!(output.contains("\n20000\n"), "{output}");
         project.write("Dockerfile", &format!("FROM box:1\n{comments}{}", line.repeat(20_000)));
         let (fine, output) = project.build(&served, &[]).await;
-        assert!(!fine && output.contains("a Dockerfile may have 10 MiB"), "{output}");
+        assert!(!fine && output.contains("a Dockerfile must not exceed 10 MiB"), "{output}");
     });
 }

@@ -1,4 +1,4 @@
-//! Builds with BuildKit's protocol, by the present Docker CLI with buildx and Compose.
+//! Builds over the BuildKit protocol, using the current Docker CLI with buildx and Compose.
 
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -11,7 +11,7 @@ use crate::project::{Project, import_box};
 use crate::served::{Served, loopback_up, served, until};
 use crate::support::PATIENCE;
 
-/// Runs a program in a directory: whether it succeeded, and all that it writes.
+/// Runs a program in a directory. Returns whether it succeeded, and all its output.
 pub async fn run(served: &Served, directory: &Path, program: &Path, arguments: &[&str]) -> (bool, String) {
     let settings = served.root.join("buildx");
     std::fs::create_dir_all(&settings).unwrap();
@@ -47,7 +47,7 @@ fn only_changes_are_sent_and_built() {
         let first = docker(&served, &project, &["build", "-t", "changes", "."]).await;
         assert!(first.contains("[build 3/3] RUN cat /src/* >/all") && first.contains("beside"), "{first}");
         assert_eq!(docker(&served, &project, &["run", "--rm", "changes"]).await, "one\ntwo\n");
-        // Files that no step uses, and times, change nothing.
+        // Unused files and timestamps do not affect the cache.
         project.write("other", "y\n");
         project.write("src/a", "one\n");
         let again = docker(&served, &project, &["build", "-t", "changes", "."]).await;
@@ -67,7 +67,7 @@ fn only_changes_are_sent_and_built() {
     });
 }
 
-/// Docker's CLI before release 23 has BuildKit's protocol itself, and sends the request to `/build`.
+/// Before release 23, Docker's CLI speaks the BuildKit protocol itself and sends the request to `/build`.
 #[test]
 fn older_clients_build_with_a_session() {
     let program = stack_testenv::tool("bin/docker-20");
@@ -122,7 +122,7 @@ fn failures_show_their_lines() {
 }
 
 #[test]
-fn questions_are_answered_without_a_build() {
+fn subrequests_work_without_a_build() {
     served("buildkit-questions", async |served| {
         let dockerfile = "# build makes it\nFROM none:1 AS build\n# LEVEL the log level\nARG LEVEL=info\n\
             RUN --mount=type=secret,id=token,required=true make\nFROM scratch AS result\nCOPY --from=build /x /\n";
@@ -139,7 +139,7 @@ fn questions_are_answered_without_a_build() {
 }
 
 #[test]
-fn steps_have_all_privileges_only_with_permission() {
+fn privileged_steps_need_permission() {
     served("buildkit-privileged", async |served| {
         import_box(&served).await;
         let project = Project::new(&served, "privileged", &[]);
@@ -152,10 +152,10 @@ fn steps_have_all_privileges_only_with_permission() {
     });
 }
 
-/// Asks the agent of `SSH_AUTH_SOCK` for its keys, and writes their number.
+/// Lists the keys of the agent at `SSH_AUTH_SOCK` and prints their count.
 const AGENT: &str = include_str!("../../../../tests/tests/e2e/agent.c");
 
-/// Whether a file below a directory contains a text.
+/// Whether any file under a directory contains a string.
 fn contains(directory: &Path, text: &str) -> bool {
     let is_in = |path: &Path| {
         let bytes = std::fs::read(path).unwrap_or_default();
@@ -168,7 +168,7 @@ fn contains(directory: &Path, text: &str) -> bool {
 }
 
 #[test]
-fn secrets_and_agents_reach_steps_and_stay_nowhere() {
+fn secrets_and_agents_reach_steps_and_are_not_persisted() {
     served("buildkit-secrets", async |served| {
         import_box(&served).await;
         let project = Project::new(&served, "secrets", &[("agent.c", AGENT)]);
@@ -203,7 +203,7 @@ fn secrets_and_agents_reach_steps_and_stay_nowhere() {
 }
 
 #[test]
-fn results_go_where_clients_want_them() {
+fn results_are_exported_to_the_requested_outputs() {
     served("buildkit-outputs", async |served| {
         import_box(&served).await;
         let project = Project::new(&served, "outputs", &[("a", "content\n")]);
@@ -273,7 +273,7 @@ impl Dockerd {
         let (programs, socket) = (stack_testenv::tool("new"), place.join("docker.sock"));
         let path = std::env::var("PATH").unwrap();
         let mut command = tokio::process::Command::new("unshare");
-        // It must not find the containerd or the settings of a Docker on this machine, nor leave its directories here.
+        // Hide this machine's containerd and Docker settings, and keep dockerd from leaving directories behind.
         let hide = "mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs /opt && exec \"$@\"";
         command.args(["--mount", "sh", "-c", hide, "sh"]).arg(programs.join("dockerd"));
         std::fs::write(place.join("settings"), "{}").unwrap();
@@ -301,7 +301,7 @@ impl Dockerd {
         Self { child, socket }
     }
 
-    /// Ends it, and with it its containerd.
+    /// Stops dockerd and its containerd.
     async fn stop(mut self) {
         let pid = i32::try_from(self.child.id().unwrap()).unwrap();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM).unwrap();
@@ -367,7 +367,7 @@ fn contexts_are_directories_images_and_other_builds() {
         let arguments = ["build", "-t", "named", "--build-context", "base=docker-image://contexts-first"];
         docker(&served, &project, &[&arguments[..], &["--build-context", "files=more", "second"]].concat()).await;
         assert_eq!(docker(&served, &project, &["run", "--rm", "named"]).await, "first\nmore\n");
-        // A URL of an archive, and of a Dockerfile alone.
+        // The URL of an archive, and of a bare Dockerfile.
         loopback_up();
         let archive = ["-czf", "first.tar.gz", "-C", "first", "."];
         assert!(run(&served, &project.directory, Path::new("tar"), &archive).await.0);
@@ -385,7 +385,7 @@ fn contexts_are_directories_images_and_other_builds() {
         };
         server.abort();
         assert!(!is_fine && output.contains("cannot fetch the build context"), "{output}");
-        // An archive on standard input.
+        // An archive on stdin.
         let script = "tar c -C first . | \"$0\" build -t piped - 2>&1";
         let program = stack_testenv::tool("new/docker");
         let arguments = ["-c", script, program.to_str().unwrap()];

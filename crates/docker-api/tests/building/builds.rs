@@ -1,4 +1,4 @@
-//! What instructions do.
+//! The effects of instructions.
 
 use serde_json::Value;
 use stack_testkit::registry::Registry;
@@ -7,7 +7,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use crate::project::{Project, import_box};
 use crate::served::{docker_with, loopback_up, run, served, served_with_users};
 
-/// A Dockerfile after `FROM box:1`, a command for its image, and what that writes.
+/// Each row has a Dockerfile after `FROM box:1`, a command to run in its image, and the expected output.
 const ROWS: &[(&str, &str, &str)] = &[
     ("RUN echo hello > /file", "cat /file", "hello\n"),
     ("RUN [\"sh\", \"-c\", \"echo exec > /file\"]", "cat /file", "exec\n"),
@@ -63,7 +63,7 @@ const ROWS: &[(&str, &str, &str)] = &[
 ];
 
 #[test]
-fn instructions_do_what_they_say() {
+fn instructions_have_their_documented_effect() {
     served("build-table", async |served| {
         import_box(&served).await;
         let files = [("a.txt", "a\n"), ("b.txt", "b\n"), ("deep/c.md", "c\n"), ("deep/more/e.txt", "e\n")];
@@ -125,7 +125,7 @@ fn an_image_has_its_configuration_history_and_names() {
 }
 
 #[test]
-fn a_dockerfile_and_an_ignore_file_choose_what_is_there() {
+fn dockerfile_and_ignore_file_select_the_files() {
     served("build-files", async |served| {
         import_box(&served).await;
         let files = [
@@ -150,7 +150,7 @@ fn a_dockerfile_and_an_ignore_file_choose_what_is_there() {
 }
 
 #[test]
-fn users_of_a_user_namespace_own_the_same_files() {
+fn file_owners_are_the_same_with_user_namespaces() {
     served_with_users("build-users", async |served| {
         import_box(&served).await;
         let text = "FROM box:1\nCOPY --chown=5:6 a /a\nRUN mkdir /w && chown nobody /w && stat -c %u:%g /a\nUSER nobody\n\
@@ -217,7 +217,7 @@ fn base_images_of_private_registries_are_pulled() {
         let project = Project::new(&served, "private", &[("Dockerfile", &text)]);
         let result = format!("{}/result:1", registry.address());
         project.built(&served, &["-t", &result]).await;
-        // The result is an image like any other: it can be pushed, removed and pulled.
+        // The result is a normal image that can be pushed, removed and pulled.
         run(&served, &["push", "-q", &result]).await;
         run(&served, &["rmi", &result]).await;
         assert_eq!(run(&served, &["run", "--rm", "--network=none", "-q", &result]).await, "built\n");

@@ -3,7 +3,7 @@
 use crate::project::{Project, import_box};
 use crate::served::{run, served};
 
-/// Which commands ran: each writes `RAN` and its name.
+/// The commands that ran. Each prints `RAN` and its name.
 fn ran(output: &str) -> Vec<&str> {
     let mut all: Vec<&str> = output.lines().filter_map(|line| line.strip_prefix("RAN ")).collect();
     all.sort_unstable();
@@ -11,7 +11,7 @@ fn ran(output: &str) -> Vec<&str> {
 }
 
 #[test]
-fn only_steps_with_other_input_run_again() {
+fn only_steps_with_changed_input_run_again() {
     served("build-cache", async |served| {
         import_box(&served).await;
         let text = "FROM box:1 AS one\nCOPY one /in\nRUN echo RAN one; cat /in | head -c 1 > /out\n\
@@ -25,7 +25,7 @@ fn only_steps_with_other_input_run_again() {
         let first = project.built(&served, &arguments).await;
         assert_eq!(ran(&first), ["last", "one", "two"], "{first}");
         let id = run(&served, &["images", "-q", "--no-trunc", "cache"]).await;
-        // The same files, with other times and another file that no step reads.
+        // The same files with new mtimes, plus a file that no step reads.
         for file in ["one", "two"] {
             let text = std::fs::read_to_string(project.directory.join(file)).unwrap();
             project.write(file, &text);
@@ -36,7 +36,7 @@ fn only_steps_with_other_input_run_again() {
         assert_eq!(run(&served, &["images", "-q", "--no-trunc", "cache"]).await, id);
         project.write("two", "3");
         assert_eq!(ran(&project.built(&served, &arguments).await), ["last", "two"]);
-        // A stage with the same result as before changes nothing after it.
+        // A stage whose result is unchanged does not invalidate later steps.
         project.write("one", "1 and more");
         assert_eq!(ran(&project.built(&served, &arguments).await), ["one"]);
         assert_eq!(ran(&project.built(&served, &["--no-cache", "--target", "all"]).await), ["last", "one", "two"]);
@@ -55,7 +55,7 @@ fn only_steps_with_other_input_run_again() {
 }
 
 #[test]
-fn stages_run_at_the_same_time() {
+fn stages_run_concurrently() {
     served("build-parallel", async |served| {
         import_box(&served).await;
         // Each waits for the other through a cache mount.
@@ -97,7 +97,7 @@ fn steps_run_again_after_one_that_changed_no_file() {
 }
 
 #[test]
-fn cache_mounts_begin_again_with_other_files_or_without_the_cache() {
+fn cache_mounts_reset_with_new_initial_files_or_no_cache() {
     served("build-cache-mounts", async |served| {
         import_box(&served).await;
         let step = "RUN --mount=type=cache,from=seed,source=/s,target=/c printf x >> /c/f; echo RAN $(cat /c/f)\n";
@@ -112,7 +112,7 @@ fn cache_mounts_begin_again_with_other_files_or_without_the_cache() {
 }
 
 #[test]
-fn steps_see_the_true_times_of_files() {
+fn steps_see_real_file_timestamps() {
     served("build-times", async |served| {
         import_box(&served).await;
         let text = "FROM box:1\nRUN touch /a; stat -c %y /a > /time\nRUN stat -c %y /a | cmp - /time\n";

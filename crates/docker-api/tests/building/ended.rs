@@ -1,4 +1,4 @@
-//! Builds that fail or are cancelled, and contexts that lead outside.
+//! Builds that fail or are cancelled, and contexts with escaping symlinks.
 
 use std::os::unix::fs::symlink;
 use std::process::Stdio;
@@ -10,7 +10,7 @@ use crate::project::{Project, import_box};
 use crate::served::{Served, served, until};
 use crate::support::shell;
 
-/// Nothing of a build is left but the cache.
+/// Asserts that a build left nothing but the cache.
 async fn clean(served: &Served) {
     until("no container is left", async || served.engine.list().is_empty()).await;
     let contexts = served.root.join("real/build/contexts");
@@ -19,7 +19,7 @@ async fn clean(served: &Served) {
 }
 
 #[test]
-fn a_failure_says_why() {
+fn failure_reports_its_reason() {
     served("build-failures", async |served| {
         import_box(&served).await;
         let project = Project::new(&served, "failures", &[("file", "x")]);
@@ -44,7 +44,7 @@ fn a_failure_says_why() {
 }
 
 #[test]
-fn links_do_not_lead_out_of_the_context() {
+fn symlinks_cannot_escape_the_context() {
     served("build-links", async |served| {
         import_box(&served).await;
         let secret = served.root.join("secret");
@@ -72,7 +72,7 @@ fn links_do_not_lead_out_of_the_context() {
 }
 
 #[test]
-fn a_client_that_goes_away_ends_its_build() {
+fn client_disconnect_cancels_its_build() {
     served("build-cancel", async |served| {
         import_box(&served).await;
         let text = "FROM box:1\nRUN echo first > /first\nRUN sleep 600\n";
@@ -99,7 +99,7 @@ fn a_client_that_goes_away_ends_its_build() {
 }
 
 #[test]
-fn a_new_daemon_removes_what_a_killed_one_left() {
+fn new_daemon_cleans_up_after_a_killed_one() {
     served("build-left", async |served| {
         let config = ContainerConfig {
             image: "made:1".to_owned(),

@@ -1,4 +1,4 @@
-//! Caches that hosts exchange: `--cache-from` and `--cache-to`.
+//! Remote caches: `--cache-from` and `--cache-to`.
 
 use serde_json::Value;
 use stack_testkit::registry::Registry;
@@ -7,12 +7,12 @@ use crate::buildkit::docker;
 use crate::project::{Project, import_box};
 use crate::served::{Served, loopback_up, served};
 
-/// Each run of a command has another result.
+/// Each run of a command produces a different result.
 const TEXT: &str = "FROM box:1 AS build\nCOPY src /src\nRUN cat /proc/sys/kernel/random/uuid >/id\n\
                     FROM box:1\nCOPY --from=build /id /id\nRUN cat /proc/sys/kernel/random/uuid >/own\n\
                     CMD [\"cat\", \"/id\", \"/own\"]\n";
 
-/// Removes the image and the cache, as on another host.
+/// Removes the image and the cache, to simulate another host.
 async fn forget(served: &Served, project: &Project) {
     docker(served, project, &["rmi", "-f", "exchanged"]).await;
     docker(served, project, &["builder", "prune", "-af"]).await;
@@ -52,7 +52,8 @@ fn another_host_uses_the_cache() {
             let output = docker(&served, &project, &again).await;
             assert_eq!(output.matches("CACHED").count(), 4, "{import}: {output}");
             assert_eq!(docker(&served, &project, &show).await, first, "{import}");
-            // The first stage is in no image. A new step that needs its files runs it again, if the cache has no layers of it.
+            // The first stage is not part of the image. If the cache lacks its layers, a new step that needs its files
+            // runs it again.
             forget(&served, &project).await;
             project.write(
                 "Dockerfile",
@@ -65,14 +66,14 @@ fn another_host_uses_the_cache() {
             project.write("Dockerfile", TEXT);
             forget(&served, &project).await;
         }
-        // The image has other layers than its steps, which see the true times of files.
+        // The image's layers differ from those of its steps, which see the real timestamps.
         let dated = ["build", "-t", "exchanged", "--build-arg", "SOURCE_DATE_EPOCH=1600000000", "."];
         docker(&served, &project, &[&dated[..], &["--cache-to", &place("dated", "")]].concat()).await;
         let first = served.engine.images().get("exchanged").unwrap().digest;
         forget(&served, &project).await;
         docker(&served, &project, &[&dated[..], &["--cache-from", &place("dated", "")]].concat()).await;
         assert_eq!(served.engine.images().get("exchanged").unwrap().digest, first);
-        // A build also runs without a cache that it names.
+        // A missing cache does not fail the build.
         let none = place("none", "");
         let output = docker(&served, &project, &["build", "-t", "exchanged", "--cache-from", &none, "."]).await;
         assert!(output.contains("importing cache manifest from") && output.contains("ERROR"), "{output}");

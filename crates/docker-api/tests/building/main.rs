@@ -1,4 +1,4 @@
-//! Image builds by the real Docker CLI, against a real engine.
+//! Image builds with the real Docker CLI against a real engine.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is how a test fails, in its helpers too")]
 

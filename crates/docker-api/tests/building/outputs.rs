@@ -1,4 +1,4 @@
-//! Options of buildx have their effect, or say that they have none.
+//! buildx options either take effect or produce a warning.
 
 use std::os::unix::fs::MetadataExt as _;
 

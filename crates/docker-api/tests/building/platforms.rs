@@ -1,4 +1,4 @@
-//! Images of several platforms, and statements about images.
+//! Multi-platform images and attestations.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::buildkit::{docker, run};
 use crate::project::{Project, import_box};
 use crate::served::{Served, loopback_up, served};
 
-/// Writes the architecture to `/made`, without a library. An amd64 processor runs both.
+/// Writes the architecture to `/made`, without libc. An amd64 CPU runs both variants.
 const PROGRAM: &str = r#"
 #ifdef __i386__
 #define TEXT "386\n"
@@ -35,7 +35,7 @@ void _start(void) {
 }
 "#;
 
-/// Asks skopeo for a document.
+/// Fetches a raw document with skopeo.
 async fn raw(served: &Served, project: &Project, place: &str) -> Value {
     let arguments = ["inspect", "--raw", "--tls-verify=false", place];
     let (is_fine, output) = run(served, &project.directory, &stack_testenv::tool("bin/skopeo"), &arguments).await;
@@ -76,7 +76,7 @@ fn one_build_makes_images_of_several_platforms() {
         docker(&served, &project, &[&both[..], &["-o", "out", "."]].concat()).await;
         let made = |directory: &str| std::fs::read_to_string(project.directory.join(directory).join("made")).unwrap();
         assert_eq!((made("out/linux_amd64"), made("out/linux_386")), ("amd64\n".to_owned(), "386\n".to_owned()));
-        // The base image of another platform.
+        // A base image for another platform.
         project.write(
             "Dockerfile",
             &format!("FROM --platform=linux/386 {name} AS other\nFROM {name}\nCOPY --from=other /made /other\n"),
@@ -84,7 +84,7 @@ fn one_build_makes_images_of_several_platforms() {
         docker(&served, &project, &["build", "-o", "mixed", "."]).await;
         let mixed = |name: &str| std::fs::read_to_string(project.directory.join("mixed").join(name)).unwrap();
         assert_eq!((mixed("made"), mixed("other")), ("amd64\n".to_owned(), "386\n".to_owned()));
-        // Files need no emulator, programs do.
+        // Copying files needs no emulator, but running programs does.
         project.write("Dockerfile", "FROM scratch\nCOPY amd64 /\n");
         docker(&served, &project, &["build", "--platform", "linux/s390x", "-t", "foreign", "."]).await;
         assert_eq!(served.get("/images/foreign/json").await["Architecture"], "s390x");
@@ -107,7 +107,7 @@ const SCANNER: &str = "FROM box:1\nCOPY --chmod=755 <<\"END\" /bin/scan\n#!/bin/
     END\nENTRYPOINT [\"/bin/scan\"]\n";
 
 #[test]
-fn statements_come_with_images() {
+fn attestations_are_attached_to_images() {
     served("build-statements", async |served| {
         loopback_up();
         import_box(&served).await;
@@ -135,7 +135,7 @@ fn statements_come_with_images() {
         let statement: Value = serde_json::from_slice(&read("provenance.json")).unwrap();
         assert_eq!(statement["predicateType"], "https://slsa.dev/provenance/v0.2");
         assert!(!read("only").is_empty() && !read("sbom.spdx.json").is_empty());
-        // Without a wish there is none, so the image stays one manifest.
+        // No attestation is added unless requested, so the image remains a single manifest.
         docker(&served, &project, &["build", "-t", &name, "--push", "."]).await;
         assert!(raw(&served, &project, &format!("docker://{name}")).await["manifests"].is_null());
     });

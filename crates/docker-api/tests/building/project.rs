@@ -1,4 +1,4 @@
-//! A build context on the disk, and a base image.
+//! A build context on disk, and a base image.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ pub struct Project {
 }
 
 impl Project {
-    /// A new one. `files`: their paths and texts.
+    /// `files` holds paths and their contents.
     pub fn new(served: &Served, name: &str, files: &[(&str, &str)]) -> Self {
         let project = Self { directory: served.root.join("projects").join(name) };
         std::fs::create_dir_all(&project.directory).unwrap();
@@ -30,7 +30,7 @@ impl Project {
         std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o644)).unwrap();
     }
 
-    /// Builds it: whether that worked, and all that the client writes.
+    /// Builds the project. Returns whether it succeeded, and all client output.
     pub async fn build(&self, served: &Served, arguments: &[&str]) -> (bool, String) {
         let directory = self.directory.display().to_string();
         let all: Vec<&str> = ["build"].iter().chain(arguments).copied().chain([directory.as_str()]).collect();
@@ -38,7 +38,7 @@ impl Project {
         (fine, output + &error)
     }
 
-    /// Builds it, which must work.
+    /// Builds the project, which must succeed.
     pub async fn built(&self, served: &Served, arguments: &[&str]) -> String {
         let (fine, output) = self.build(served, arguments).await;
         assert!(fine, "{output}");

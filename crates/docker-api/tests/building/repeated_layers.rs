@@ -1,4 +1,4 @@
-//! Images that have a layer twice. overlayfs refuses a directory that is named twice.
+//! Images that contain the same layer twice. overlayfs rejects duplicate lower directories.
 
 use serde_json::json;
 use stack_oci::{Digest, Platform};
@@ -47,7 +47,7 @@ fn steps_without_changes_build_and_run() {
 }
 
 #[test]
-fn the_uppermost_copy_of_a_layer_counts_everywhere() {
+fn topmost_copy_of_a_layer_wins_everywhere() {
     const FILES: &str = "both:a\nown:b\nrestored:a\n";
     served("repeated-layers", async |served| {
         load(&served, "raba").await;

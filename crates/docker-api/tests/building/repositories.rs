@@ -1,4 +1,4 @@
-//! Files of Git repositories.
+//! Builds from Git repositories.
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -21,7 +21,7 @@ fn git(directory: &Path, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Asks Git, as its own server for HTTP does.
+/// Runs `git upload-pack`, as Git's own HTTP backend does.
 async fn upload_pack(directory: PathBuf, headers: &HeaderMap, more: &[&str], input: &[u8]) -> Vec<u8> {
     let version = headers.get("git-protocol").and_then(|value| value.to_str().ok()).unwrap_or_default();
     let mut command = tokio::process::Command::new("git");
@@ -31,7 +31,7 @@ async fn upload_pack(directory: PathBuf, headers: &HeaderMap, more: &[&str], inp
     child.wait_with_output().await.unwrap().stdout
 }
 
-/// Serves the repositories below a directory: the address.
+/// Serves the repositories under a directory and returns the URL.
 async fn serve(directory: PathBuf) -> String {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -55,7 +55,7 @@ async fn serve(directory: PathBuf) -> String {
     format!("http://{address}")
 }
 
-/// Makes `app.git` with another repository in it. The hash of its first commit.
+/// Creates `app.git` with a submodule. Returns the hash of its first commit.
 pub fn repositories(root: &Path) -> String {
     let write = |path: &str, text: &str| {
         let path = root.join(path);
@@ -76,7 +76,7 @@ pub fn repositories(root: &Path) -> String {
     write("app.git/file", "second\n");
     write("app.git/build/Dockerfile", "FROM box:1\nCOPY text /text\nCMD [\"cat\", \"/text\"]\n");
     write("app.git/build/text", "from git\n");
-    // Similar files are stored as changes of each other.
+    // Similar files are stored as deltas.
     let lines: String = (0..3000).map(|line| format!("line {line}\n")).collect();
     write("app.git/large/1", &lines);
     write("app.git/large/2", &lines.replace("line 7\n", "another line\n"));

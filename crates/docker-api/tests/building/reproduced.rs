@@ -1,4 +1,4 @@
-//! The same input makes the same image on another host.
+//! The same input produces the same image on another host.
 
 use std::sync::{Arc, Mutex};
 

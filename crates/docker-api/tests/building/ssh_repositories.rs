@@ -10,7 +10,7 @@ use crate::project::{Project, import_box};
 use crate::repositories::repositories;
 use crate::served::{Served, loopback_up, served, until};
 
-/// Starts `sshd` in a mount namespace with its user and directory. `$0`: a directory for this server.
+/// Starts `sshd` in a mount namespace with its user and directory. `$0` is a directory for this server.
 const START: &str = r#"
 set -e
 place=$0
@@ -25,7 +25,7 @@ exec sshd -D -e -f /dev/null -h "$place/host" -o "AuthorizedKeysFile=$place/keys
     -o UsePAM=no -o PermitRootLogin=yes -o PidFile=none "$@"
 "#;
 
-/// A server on a port of the host that the test is. `key`: the public key that it accepts.
+/// Starts a server on a port in the test's namespace. `key` is the public key that it accepts.
 async fn start(place: &Path, port: u16, key: &Path, options: &[&str]) -> Child {
     std::fs::create_dir_all(place).unwrap();
     std::fs::copy(key, place.join("keys")).unwrap();
@@ -37,7 +37,7 @@ async fn start(place: &Path, port: u16, key: &Path, options: &[&str]) -> Child {
     server
 }
 
-/// Builds with an agent that has some keys: whether that worked, and the output.
+/// Builds with an agent that holds `keys`. Returns whether it succeeded, and the output.
 async fn build(served: &Served, project: &Project, keys: &[&Path], arguments: &[&str]) -> (bool, String) {
     let keys: Vec<&str> = keys.iter().map(|key| key.to_str().unwrap()).collect();
     let script = format!("ssh-add -q {}; exec \"$0\" build --progress=plain \"$@\"", keys.join(" "));
@@ -48,7 +48,7 @@ async fn build(served: &Served, project: &Project, keys: &[&Path], arguments: &[
 }
 
 #[test]
-fn repositories_come_over_ssh() {
+fn repositories_are_fetched_over_ssh() {
     stack_testenv::require(&["ssh", "sshd"]);
     served("build-git-ssh", async move |served| {
         loopback_up();
@@ -65,7 +65,7 @@ fn repositories_come_over_ssh() {
         let (new, old) = (served.root.join("new"), served.root.join("old"));
         let mut servers = [
             start(&new, 22, &ed25519.with_extension("pub"), &["-o", "AcceptEnv=GIT_PROTOCOL"]).await,
-            // Without the variable, Git speaks the first version of its protocol.
+            // Without the variable, Git uses its original protocol version.
             start(&old, 2222, &rsa.with_extension("pub"), &[]).await,
         ];
         let project = Project::new(&served, "ssh", &[]);
@@ -83,7 +83,7 @@ fn repositories_come_over_ssh() {
             project.write("Dockerfile", &format!("FROM box:1\nADD {source} /a\nRUN echo \"FOUND\" $({command})\n"));
             let (fine, output) = build(&served, &project, &all, &["--ssh", "default", "."]).await;
             assert!(fine && output.contains(&format!("FOUND {expected}")), "{source}: {output}");
-            assert!(output.contains("Its key is ssh-ed25519 SHA256:"), "{source}: {output}");
+            assert!(output.contains("Its host key is ssh-ed25519 SHA256:"), "{source}: {output}");
         }
         let context = format!("{short}#main:build");
         let (fine, output) = build(&served, &project, &all, &["--ssh", "default", "-t", "remote", &context]).await;
@@ -96,18 +96,18 @@ fn repositories_come_over_ssh() {
         known("localhost", &new);
         project.write("Dockerfile", &format!("FROM box:1\nADD {short} /a\n"));
         let (fine, output) = build(&served, &project, &all, &["--ssh", "default", "."]).await;
-        assert!(fine && !output.contains("Its key is"), "{output}");
+        assert!(fine && !output.contains("Its host key is"), "{output}");
         known("[localhost]:2222", &new);
         let with: &[&str] = &["--ssh", "default", "."];
         for (source, keys, arguments, part) in [
             (&short, &all[..], &["."][..], "use `docker build --ssh default`"),
             (&short, &[], with, "has no keys"),
-            (&short, &all[..1], with, "localhost accepts no key of the SSH agent for the user `root`"),
+            (&short, &all[..1], with, "localhost rejected every key of the SSH agent for user `root`"),
             (&format!("{short}x"), &all, with, "does not appear to be a git repository"),
             (&format!("{short}#none"), &all, with, "no branch or tag `none`"),
-            (&long, &all, with, "known_hosts of the building host lists another one"),
+            (&long, &all, with, "known_hosts on the build host lists a different one"),
             (&"ssh://root@localhost:1/a".to_owned(), &all, with, "cannot reach the SSH server [localhost]:1"),
-            (&"ssh://root@localhost:x/a".to_owned(), &all, with, "no address of a repository"),
+            (&"ssh://root@localhost:x/a".to_owned(), &all, with, "not a repository URL"),
         ] {
             project.write("Dockerfile", &format!("FROM box:1\nADD {source} /a\n"));
             let (fine, output) = build(&served, &project, keys, arguments).await;

@@ -1,4 +1,4 @@
-//! Containers that are paused, renamed, limited and started again, by the Docker CLI.
+//! Pausing, renaming, updating and restarting containers with the Docker CLI.
 
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,7 @@ async fn state(served: &Served, name: &str, what: &str) -> Value {
 }
 
 #[test]
-fn a_container_is_paused_and_goes_on() {
+fn container_is_paused_and_resumed() {
     served("docker-api-pause", async |served| {
         let counts = "i=0; while :; do i=$((i+1)); echo $i > /count; sleep 0.01; done";
         run(&served, &["run", "-d", "--name", "web", "made:1", "sh", "-c", counts]).await;
@@ -26,7 +26,7 @@ fn a_container_is_paused_and_goes_on() {
         assert!(run(&served, &["ps"]).await.contains("(Paused)"));
         assert_eq!(run(&served, &["ps", "-q", "--filter", "status=paused"]).await.lines().count(), 1);
         assert!(fails(&served, &["pause", "web"]).await.contains("is already paused"));
-        // A command would stand still with it, and whoever waits for it with both.
+        // An exec would be frozen too, and its client would hang.
         let error = fails(&served, &["exec", "web", "true"]).await;
         assert!(error.contains("is paused, unpause the container before exec"), "{error}");
         run(&served, &["unpause", "web"]).await;
@@ -34,7 +34,7 @@ fn a_container_is_paused_and_goes_on() {
         let before = count().await;
         until("it goes on", async || count().await != before).await;
 
-        // What is paused ends all the same, and an engine that begins knows that it is paused.
+        // A paused container can still be stopped, and a restarted engine knows that it is paused.
         run(&served, &["pause", "web"]).await;
         run(&served, &["stop", "-t", "1", "web"]).await;
         run(&served, &["start", "web"]).await;
@@ -42,7 +42,7 @@ fn a_container_is_paused_and_goes_on() {
         run(&served, &["kill", "web"]).await;
         until("it has ended", async || state(&served, "web", "Status").await == "exited").await;
         assert!(fails(&served, &["pause", "web"]).await.contains("is not running"));
-        // Clients count in whole seconds.
+        // Clients use whole seconds.
         let until = (jiff::Timestamp::now().as_second() + 1).to_string();
         let events = run(&served, &["events", "--since", "1h", "--until", &until, "--format", "{{.Action}}"]).await;
         let told: Vec<&str> = events.lines().filter(|action| action.contains("pause")).collect();
@@ -51,16 +51,16 @@ fn a_container_is_paused_and_goes_on() {
 }
 
 #[test]
-fn a_paused_container_is_not_taken_for_ill() {
+fn paused_container_is_not_marked_unhealthy() {
     served("docker-api-pause-health", async |served| {
-        // Longer than any probe takes that is not held up.
+        // Longer than any probe that is not blocked.
         let timeout = Duration::from_secs(3);
         let probed = ["--health-cmd", "true", "--health-interval", "100ms", "--health-timeout", "3s"];
         let all = ["run", "-d", "--name", "web"].into_iter().chain(probed);
         let all = all.chain(["--health-retries", "1", "made:1", "sh", "-c", WAITS]);
         let all: Vec<_> = all.collect();
         run(&served, &all).await;
-        // Another one that is probed as often says how much time has gone.
+        // A second container with the same probe interval serves as a clock.
         run(&served, &all.iter().map(|word| if *word == "web" { "clock" } else { *word }).collect::<Vec<_>>()).await;
         let health = async || state(&served, "web", "Health").await["Status"].clone();
         let newest = async || state(&served, "clock", "Health").await["Log"].as_array().unwrap().last().cloned();
@@ -79,7 +79,7 @@ fn a_paused_container_is_not_taken_for_ill() {
 }
 
 #[test]
-fn what_a_container_needs_and_is_not_there_is_not_taken_for_its_image() {
+fn missing_dependency_is_not_reported_as_a_missing_image() {
     served("docker-api-needs", async |served| {
         for (option, value, words) in [
             ("--network", "nosuch", "network nosuch not found"),
@@ -97,7 +97,7 @@ fn what_a_container_needs_and_is_not_there_is_not_taken_for_its_image() {
 }
 
 #[test]
-fn a_container_gets_another_name_and_other_limits() {
+fn container_is_renamed_and_its_limits_updated() {
     served("docker-api-update", async |served| {
         run(&served, &["run", "-d", "--name", "one", "-m", "64m", "--pids-limit", "50", "made:1", "sh", "-c", WAITS])
             .await;
@@ -114,7 +114,7 @@ fn a_container_gets_another_name_and_other_limits() {
         let limits = served.get("/containers/two/json").await["HostConfig"].clone();
         assert_eq!((&limits["Memory"], &limits["PidsLimit"]), (&json!(96 << 20), &json!(70)));
         assert_eq!(limits["NanoCpus"], json!(500_000_000));
-        // In force at once, as the kernel says.
+        // The kernel shows that the limits apply immediately.
         let usage =
             served.engine.usage(&served.engine.list().iter().find(|one| one.name == "two").unwrap().id).unwrap();
         assert_eq!(usage.memory_limit_bytes, Some(96 << 20));
@@ -133,7 +133,7 @@ fn a_container_gets_another_name_and_other_limits() {
 }
 
 #[test]
-fn containers_are_started_again_as_their_policy_says() {
+fn containers_restart_according_to_their_policy() {
     served("docker-api-restart", async |served| {
         let count = async |name: &str| served.get(&format!("/containers/{name}/json")).await["RestartCount"].clone();
         run(&served, &["run", "-d", "--name", "fails", "--restart", "on-failure:2", "made:1", "sh", "-c", "exit 3"])
@@ -155,7 +155,7 @@ fn containers_are_started_again_as_their_policy_says() {
             (json!("exited"), json!(false))
         );
 
-        // Its process dies: again. Somebody kills it: not.
+        // It restarts if its process dies, but not after `docker kill`.
         let pid = state(&served, "web", "Pid").await.as_i64().unwrap();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid.try_into().unwrap()), nix::sys::signal::Signal::SIGKILL)
             .unwrap();
@@ -172,7 +172,7 @@ fn containers_are_started_again_as_their_policy_says() {
 }
 
 #[test]
-fn a_crash_loop_never_looks_ended_until_it_is_killed() {
+fn crash_loop_never_looks_exited_until_killed() {
     served("docker-api-crash-loop", async |served| {
         run(&served, &["run", "-d", "--name", "loop", "--restart", "always", "made:1", "sh", "-c", "exit 3"]).await;
         let deadline = Instant::now() + Duration::from_secs(60);

@@ -1,4 +1,4 @@
-//! Images on their way through the cluster's own registry.
+//! Pushing and pulling images through the cluster's registry.
 
 use stack_registry::Settings;
 
@@ -9,7 +9,7 @@ use crate::served::{docker_with, fails, loopback_up, run, served};
 fn docker_pushes_to_the_registry_of_the_cluster() {
     served("docker-api-own-registry", async |served| {
         loopback_up();
-        // With tokens, as everybody may pull, and with HTTP Basic.
+        // With tokens when anonymous pulls are allowed, and otherwise with HTTP Basic.
         for anonymous_pull in [true, false] {
             let cluster = Cluster::start(Settings { anonymous_pull, ..Settings::default() }).await;
             let address = cluster.address.to_string();
@@ -29,7 +29,7 @@ fn docker_pushes_to_the_registry_of_the_cluster() {
             if anonymous_pull {
                 run(&served, &["pull", &name]).await;
             } else {
-                assert!(fails(&served, &["pull", &name]).await.contains("wants a name and a password"));
+                assert!(fails(&served, &["pull", &name]).await.contains("requires credentials"));
                 assert!(docker_with(&served, &login, b"secret").await.0);
             }
             let pinned = format!("{address}/team/app@{digest}");

@@ -1,4 +1,4 @@
-//! Images of containers, and images for registries, by the Docker CLI against a real registry.
+//! Committing and pushing images with the Docker CLI, against a real registry.
 
 use serde_json::{Value, json};
 use stack_testkit::registry::Registry;
@@ -59,19 +59,19 @@ fn a_container_becomes_an_image() {
         assert_eq!((&config["Labels"]["made"], &config["ExposedPorts"]["80/tcp"]), (&json!("here"), &json!({})));
         let history = run(&served, &["history", "--no-trunc", "--format", "{{.Comment}}", "kept:2"]).await;
         assert_eq!(history.lines().collect::<Vec<_>>(), ["why", "imported"]);
-        // What was changed is there, what was removed is not, and what start made for mounts is no change.
+        // Changes are included, removed files are not, and mount points created at start do not count as changes.
         let look = "cat /file; cat /own/link; cat /bin/seq; cat /data/file; echo; for x in /*; do echo $x; done";
         let said = run(&served, &["run", "--rm", "kept:2", "sh", "-c", &format!("{{ {look}; }} 2>&1")]).await;
         assert!(said.starts_with("words\nwords\ncat: can't open '/bin/seq'"), "{said}");
         assert!(!said.contains("not in the image"), "{said}");
-        // It went on afterwards, and another commit of the same gives the same layer.
+        // The container resumed afterwards, and committing it again yields the same layer.
         let paused = served.get("/containers/web/json").await["State"]["Paused"].clone();
         assert_eq!(paused, json!(false));
         run(&served, &["commit", "--pause=false", "web"]).await;
         run(&served, &["stop", "-t", "5", "web"]).await;
         run(&served, &["commit", "web", "kept:3"]).await;
         assert_eq!(inspected(&served, "kept:3").await["RootFS"], image["RootFS"]);
-        // An image of a container of such an image.
+        // Commit a container of a committed image.
         run(&served, &["run", "--name", "second", "kept:2", "sh", "-c", "echo more >> /file"]).await;
         run(&served, &["commit", "second", "kept:4"]).await;
         assert_eq!(run(&served, &["run", "--rm", "kept:4", "sh", "-c", "cat /file"]).await, "words\nmore\n");
@@ -107,14 +107,14 @@ fn images_are_pushed() {
         assert!(said.contains(": Pushed") && said.contains("1: digest: sha256:"), "{said}");
         let again = run(&served, &["push", &name("one/app:1")]).await;
         assert!(again.contains("Layer already exists"), "{again}");
-        // Another repository of the registry gets the layer without its being sent.
+        // Another repository in the registry gets the layer without an upload.
         run(&served, &["tag", "made:1", &name("two/app:1")]).await;
         run(&served, &["tag", "made:1", &name("two/app:2")]).await;
         let said = run(&served, &["push", &name("two/app:1")]).await;
         assert!(said.contains("Mounted from one/app"), "{said}");
         let said = run(&served, &["push", "-a", &name("two/app")]).await;
         assert!(said.contains("1: digest: sha256:") && said.contains("2: digest: sha256:"), "{said}");
-        // What was pushed is what is pulled.
+        // Pulling returns what was pushed.
         run(&served, &["create", "--name", "web", "made:1"]).await;
         let file = served.root.join("file");
         std::fs::write(&file, "words").unwrap();
@@ -140,7 +140,7 @@ fn images_are_pushed() {
 }
 
 #[test]
-fn a_registry_that_wants_a_password_gets_it() {
+fn credentials_are_sent_to_a_registry_that_requires_them() {
     served("docker-api-push-login", async |served| {
         loopback_up();
         let start = || Registry::start_with_password("pusher", "secret word");
@@ -148,7 +148,7 @@ fn a_registry_that_wants_a_password_gets_it() {
         let name = format!("{}/app:1", registry.address());
         run(&served, &["tag", "made:1", &name]).await;
         let error = fails(&served, &["push", &name]).await;
-        assert!(error.contains("wants a name and a password") && !error.contains("secret word"), "{error}");
+        assert!(error.contains("requires credentials") && !error.contains("secret word"), "{error}");
         let login = ["login", "-u", "pusher", "--password-stdin", &registry.address()];
         let (fine, _, error) = docker_with(&served, &login, b"secret word").await;
         assert!(fine, "{error}");

@@ -1,4 +1,4 @@
-//! docker-compose (the one of Debian, written in Python) with a file of several services.
+//! Debian's Python docker-compose, with a multi-service file.
 
 use std::fs;
 use std::path::PathBuf;
@@ -47,7 +47,7 @@ async fn compose(served: &Served, client: &PathBuf, arguments: &[&str]) -> Strin
 }
 
 #[test]
-fn a_file_of_several_services_comes_up_and_goes() {
+fn multi_service_file_goes_up_and_down() {
     let client = stack_testenv::tool("bin/docker-compose");
     served("docker-api-compose", async move |served| {
         loopback_up();
@@ -57,7 +57,7 @@ fn a_file_of_several_services_comes_up_and_goes() {
         assert!(shown.contains("shop_db_1") && shown.contains("Up (healthy)"), "{shown}");
         assert!(shown.contains("0.0.0.0:18080->80/tcp"), "{shown}");
         let logs = compose(&served, &client, &["logs", "--no-color"]).await;
-        // The one waited for the other's health.
+        // One service waited for the other to become healthy.
         assert!(logs.contains("the base is up") && logs.contains("good day from web"), "{logs}");
         let first = logs.lines().find(|line| line.starts_with("web_1")).unwrap();
         assert!(first.ends_with("| up"), "{logs}");
@@ -67,7 +67,7 @@ fn a_file_of_several_services_comes_up_and_goes() {
         assert_eq!(compose(&served, &client, &["exec", "-T", "web", "sh", "-c", "echo $GREETING"]).await, "good day\n");
         assert!(compose(&served, &client, &["top"]).await.contains("sleep"));
         assert_eq!(compose(&served, &client, &["port", "web", "80"]).await.trim(), "0.0.0.0:18080");
-        // What has not changed is left as it is; what has is made anew.
+        // Unchanged services are left alone, and changed ones are recreated.
         let web = served.get("/containers/shop_web_1/json").await["Id"].clone();
         compose(&served, &client, &["up", "-d"]).await;
         assert_eq!(served.get("/containers/shop_web_1/json").await["Id"], web);

@@ -1,4 +1,4 @@
-//! Files in and out of containers, by the Docker CLI and by requests.
+//! Copying files in and out of containers, with the Docker CLI and raw requests.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ async fn shell(served: &Served, container: &str, line: &str) -> String {
     run(served, &["exec", "-u", "0", container, "sh", "-c", line]).await.trim_end().to_owned()
 }
 
-/// The entries of an archive: name, and content or the target of a link.
+/// The entries of an archive: each name with its content or link target.
 fn entries(archive: &[u8]) -> BTreeMap<String, String> {
     let mut found = BTreeMap::new();
     for entry in tar::Archive::new(archive).entries().unwrap() {
@@ -45,7 +45,7 @@ async fn stat(served: &Served, container: &str, path: &str) -> (u16, Value) {
     (status, serde_json::from_slice(&text).unwrap())
 }
 
-/// Both of a container that runs and of one that does not.
+/// Creates one running and one stopped container.
 async fn both(served: &Served, more: &[&str], line: &str) -> [&'static str; 2] {
     for name in ["running", "stopped"] {
         let mut arguments = vec!["run", "-d", "--name", name];
@@ -70,12 +70,12 @@ fn files_are_copied_out_as_docker_does() {
             fs::create_dir(&place).unwrap();
             let into = |file: &str| place.join(file).display().to_string();
             let of = |path: &str| format!("{name}:{path}");
-            // A file to a new name, into a directory, and to standard output.
+            // A file to a new name, into a directory, and to stdout.
             run(&served, &["cp", &of("/top/deep/file"), &into("new")]).await;
             assert_eq!(fs::read_to_string(place.join("new")).unwrap(), "words\n");
             run(&served, &["cp", &of("top/deep/file"), &into("")]).await;
             assert_eq!(fs::read_to_string(place.join("file")).unwrap(), "words\n");
-            // A directory to a new name, into a directory, and its contents alone.
+            // A directory to a new name, into a directory, and only its contents.
             run(&served, &["cp", &of("/top/deep"), &into("renamed")]).await;
             run(&served, &["cp", &of("/top"), &into("")]).await;
             fs::create_dir(place.join("contents")).unwrap();
@@ -85,14 +85,14 @@ fn files_are_copied_out_as_docker_does() {
             }
             let (one, other) = (fs::metadata(place.join("top/second")), fs::metadata(place.join("top/deep/file")));
             assert_eq!(one.unwrap().ino(), other.unwrap().ino());
-            // Links: as such, or what they lead to.
+            // Symlinks, copied as links or followed.
             run(&served, &["cp", &of("/top/absolute"), &into("as-link")]).await;
             assert_eq!(fs::read_link(place.join("as-link")).unwrap().to_str(), Some("/top/deep/file"));
             run(&served, &["cp", "-L", &of("/top/absolute"), &into("followed")]).await;
             assert!(fs::symlink_metadata(place.join("followed")).unwrap().is_file());
             run(&served, &["cp", &of("/top/link/"), &into("by-link")]).await;
             assert_eq!(fs::read_to_string(place.join("by-link/file")).unwrap(), "words\n");
-            // What is not there, and what is no directory.
+            // A missing path, and a path that is not a directory.
             let error = fails(&served, &["cp", &of("/missing"), &into("x")]).await;
             assert!(error.contains("Could not find the file /missing in container"), "{error}");
             assert!(!fails(&served, &["cp", &of("/top/deep/file/"), &into("x")]).await.is_empty());
@@ -123,7 +123,7 @@ fn files_are_copied_out_as_docker_does() {
             assert_eq!(served.refused(Method::GET, &format!("/containers/{name}/archive")).await.0, 400);
         }
         assert_eq!(stat(&served, "nobody", "/").await.0, 404);
-        // What was made for looking into it is gone, and it starts as before.
+        // The temporary mounts are gone, and the container starts as before.
         run(&served, &["start", "stopped"]).await;
         assert_eq!(shell(&served, "stopped", "cat /top/deep/file").await, "words");
     });
@@ -155,12 +155,12 @@ fn files_are_copied_in_as_docker_does() {
             assert_eq!(read("/tree").await["tree/file"], "words");
             let data = read("/data").await;
             assert_eq!((data["data/file"].as_str(), data["data/deep/link"].as_str()), ("words", "-> file"));
-            // A file in the place of a file; nothing in the place of what is of another kind.
+            // A file can replace a file, but not an entry of another type.
             run(&served, &["cp", &from("deep/link"), &to("/new")]).await;
             assert_eq!(read("/new").await["new"], "-> file");
             assert!(fails(&served, &["cp", &from("deep"), &to("/bin/sh")]).await.contains("cannot copy directory"));
             assert!(!fails(&served, &["cp", &from("deep/file"), &to("/missing/there")]).await.is_empty());
-            // By archive from standard input; who owns it is said by the archive, or is the container's user.
+            // An archive on stdin. The owner comes from the archive, or is the container's user.
             let mut tar = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
             header.set_size(5);
@@ -189,12 +189,12 @@ fn files_are_copied_in_as_docker_does() {
                 let path = format!("/containers/{name}/archive?path=/data/{form}");
                 let (status, error) = served.put(&path, whole[..whole.len() / 2].to_vec()).await;
                 assert_eq!(status, 400);
-                assert!(error.ends_with(&format!("the {form} stream is cut off: unexpected EOF")), "{error}");
+                assert!(error.ends_with(&format!("the {form} stream is truncated: unexpected EOF")), "{error}");
             }
             let path = format!("/containers/{name}/archive?path=/data&copyUIDGID=true");
             assert_eq!(served.put(&path, gzip).await.0, 200);
             assert_eq!(owner("/data/a/b/owned").await, (7, 8, 0o604));
-            // Kinds are kept where that is asked for.
+            // Entry types are preserved on request.
             let path = format!("/containers/{name}/archive?path=/&noOverwriteDirNonDir=1");
             let mut tar = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
@@ -217,7 +217,7 @@ fn files_are_copied_in_as_docker_does() {
         }
         run(&served, &["start", "stopped"]).await;
         assert_eq!(shell(&served, "stopped", "cat /tree/file /data/deep/file").await, "wordswords");
-        // Clients count in whole seconds.
+        // Clients use whole seconds.
         let until = (jiff::Timestamp::now().as_second() + 1).to_string();
         let events = run(
             &served,
@@ -229,7 +229,7 @@ fn files_are_copied_in_as_docker_does() {
 }
 
 #[test]
-fn what_may_not_be_written_is_refused() {
+fn copy_to_a_read_only_path_is_rejected() {
     served("docker-api-cp-read-only", async |served| {
         for name in ["running", "stopped"] {
             let mut arguments =
@@ -247,7 +247,7 @@ fn what_may_not_be_written_is_refused() {
             let error = fails(&served, &["cp", &file, &format!("{name}:/kept")]).await;
             assert!(error.contains("mounted volume is marked read-only"), "{error}");
             run(&served, &["cp", &file, &format!("{name}:/data/{name}")]).await;
-            // A link from where it may write to where it may not, neither.
+            // A symlink from a writable to a read-only location is rejected too.
             let mut tar = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
             header.set_entry_type(tar::EntryType::Symlink);
@@ -273,7 +273,7 @@ fn a_container_that_was_never_started_has_its_volumes() {
         let file = file.display().to_string();
         run(&served, &["cp", &file, "helper:/new/place/"]).await;
         run(&served, &["cp", &file, "helper:/bin/added"]).await;
-        // The volume has what the image has there, as after a start.
+        // The volume is populated from the image, as after a start.
         let line = "cat /x/file; sh -c 'cat /y/added; exec /y/true'";
         let seen =
             run(&served, &["run", "--rm", "-v", "data:/x", "-v", "programs:/y", "made:1", "sh", "-c", line]).await;
@@ -301,15 +301,15 @@ fn a_file_system_is_exported_without_its_volumes() {
 }
 
 #[test]
-fn a_copy_that_nobody_takes_holds_nothing() {
+fn unread_copy_does_not_block_the_container() {
     served("docker-api-cp-stalls", async |served| {
-        // The files are written once: a copy of a file that changes fails.
+        // Write the files only once, because copying a changing file fails.
         let line = "i=0; while [ $i -lt 64 ]; do [ -e /big$i ] || head -c 1048576 /dev/zero > /big$i; i=$((i+1)); done";
         let names = both(&served, &[], line).await;
         for name in names {
-            // Neither read nor dropped: the connection is there all the time.
+            // The response is neither read nor dropped, so the connection stays open.
             let stalled = served.send(Method::GET, &format!("/containers/{name}/archive?path=/")).await;
-            // One that is gone half-way.
+            // A client that disconnects halfway.
             drop(served.send(Method::GET, &format!("/containers/{name}/archive?path=/")).await);
             run(&served, &["restart", "-t", "1", name]).await;
             run(&served, &["cp", &format!("{name}:/big1"), &served.root.join("big").display().to_string()]).await;
@@ -326,7 +326,7 @@ fn a_copy_that_nobody_takes_holds_nothing() {
     });
 }
 
-/// By gzip, bzip2 and xz.
+/// Compresses with gzip, bzip2 and xz.
 fn compressed(content: &[u8]) -> [Vec<u8>; 3] {
     let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
     let mut bzip2 = bzip2::write::BzEncoder::new(Vec::new(), bzip2::Compression::fast());

@@ -1,4 +1,4 @@
-//! docker-py, by the script beside this file.
+//! Tests docker-py, using the script next to this file.
 
 use crate::served::{loopback_up, program, served};
 

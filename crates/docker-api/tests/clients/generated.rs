@@ -8,7 +8,7 @@ use crate::served::{archive, fails, run, served};
 const WAITS: &str = "trap 'exit 0' TERM; while :; do sleep 0.05; done";
 
 #[test]
-fn a_restart_keeps_the_container_and_its_last_end() {
+fn restart_keeps_the_container_and_its_last_exit() {
     served("generated-restart", async |served| {
         run(
             &served,
@@ -28,7 +28,7 @@ fn a_restart_keeps_the_container_and_its_last_end() {
 }
 
 #[test]
-fn inspect_tells_a_failed_start_from_an_end() {
+fn inspect_distinguishes_a_failed_start_from_an_exit() {
     served("generated-ends", async |served| {
         fails(&served, &["run", "--name", "never", "made:1", "/missing"]).await;
         let format = "{{.State.Status}} {{.State.ExitCode}}";

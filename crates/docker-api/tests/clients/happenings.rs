@@ -1,11 +1,11 @@
-//! Events of every kind, and the log of a health check, by the Docker CLI.
+//! Events of every kind, and the health check log, with the Docker CLI.
 
 use serde_json::Value;
 
 use crate::served::{Served, run, served, until};
 
 async fn events(served: &Served, filters: &[&str]) -> Vec<String> {
-    // Clients count in whole seconds.
+    // Clients use whole seconds.
     let until = (jiff::Timestamp::now().as_second() + 1).to_string();
     let mut arguments = vec!["events", "--since", "1h", "--until", &until];
     for filter in filters {
@@ -64,14 +64,14 @@ fn images_volumes_and_networks_have_events() {
         let containers = events(&served, &["type=container", "image=other"]).await;
         assert!(actions(&containers).contains(&"container start".to_owned()), "{containers:?}");
         assert_eq!(events(&served, &["event=prune", "type=volume"]).await.len(), 1);
-        // With a label, whatever has it: the image's is its containers', too.
+        // A label filter matches any object with the label. Containers inherit their image's labels.
         let labelled = events(&served, &["label=made=here", "event=tag", "event=create"]).await;
         assert_eq!(actions(&labelled), ["image tag", "container create"], "{labelled:?}");
     });
 }
 
 #[test]
-fn the_last_probes_are_told() {
+fn recent_probes_are_reported() {
     served("docker-api-health-log", async |served| {
         let line = "trap 'exit 0' TERM; while :; do sleep 0.05; done";
         let check = "echo looked; test -e /well || { echo ill 1>&2; exit 3; }";

@@ -1,5 +1,5 @@
-//! What a container has of its host beside its networks: bound directories and how far they are read-only, volumes that a
-//! mount describes, control groups, time for real-time processes, and the size of what it writes. By the Docker CLI.
+//! Host settings other than networks, with the Docker CLI: bind mounts and recursive read-only, volumes defined by a
+//! mount, cgroups, real-time CPU budgets, and writable layer size.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -12,7 +12,7 @@ use crate::served::{docker, fails, run, served};
 
 const WAITS: &str = "trap 'exit 0' TERM; while :; do sleep 0.05; done";
 
-/// A file system in memory that goes with the value.
+/// A tmpfs that is unmounted on drop.
 struct Memory(PathBuf);
 
 impl Memory {
@@ -30,7 +30,7 @@ impl Drop for Memory {
 }
 
 #[test]
-fn what_is_below_a_read_only_mount_is_read_only_unless_it_is_said() {
+fn submounts_of_a_read_only_mount_are_read_only_by_default() {
     served("docker-api-read-only", async |served| {
         let place = served.root.join("srv");
         let _below = Memory::at(place.join("below"));
@@ -45,7 +45,7 @@ fn what_is_below_a_read_only_mount_is_read_only_unless_it_is_said() {
         assert_eq!(wrote(&format!("{base},readonly")).await, "");
         assert_eq!(wrote(&format!("{base},readonly,bind-recursive=writable")).await, "below");
         assert_eq!(wrote(&format!("{base},readonly,bind-recursive=readonly,bind-propagation=rprivate")).await, "");
-        // Without what is mounted there, the directory below is one of the mount itself.
+        // Without the submount, its directory belongs to the parent mount.
         assert_eq!(wrote(&format!("{base},readonly,bind-recursive=disabled")).await, "");
         let short = format!("{source}:/srv:ro");
         let output = run(&served, &["run", "--rm", "-v", &short, "made:1", "sh", "-c", line]).await;
@@ -70,7 +70,7 @@ fn what_is_below_a_read_only_mount_is_read_only_unless_it_is_said() {
 }
 
 #[test]
-fn a_mount_describes_the_volume_that_it_makes() {
+fn mount_options_define_the_created_volume() {
     served("docker-api-described-volumes", async |served| {
         let named = "type=volume,source=memory,target=/x,volume-driver=local,volume-label=tier=data,\
             volume-opt=type=tmpfs,volume-opt=device=tmpfs,\"volume-opt=o=size=1m,mode=0700\"";
@@ -84,11 +84,13 @@ fn a_mount_describes_the_volume_that_it_makes() {
         );
         run(&served, &["run", "--rm", "--mount", named, "made:1", "true"]).await;
         let other = "type=volume,source=memory,target=/x,volume-opt=type=tmpfs,volume-opt=device=other";
-        assert!(fails(&served, &["run", "--rm", "--mount", other, "made:1", "true"]).await.contains("other options"));
+        assert!(
+            fails(&served, &["run", "--rm", "--mount", other, "made:1", "true"]).await.contains("different options")
+        );
         let wrong = "type=volume,target=/x,volume-opt=colour=red";
         assert!(fails(&served, &["run", "--rm", "--mount", wrong, "made:1", "true"]).await.contains("colour"));
 
-        // One without a name belongs to its container, with its labels.
+        // An anonymous volume belongs to its container and gets its labels.
         let own = "type=volume,target=/x,volume-label=tier=own,volume-opt=type=tmpfs,volume-opt=device=tmpfs";
         run(&served, &["run", "-d", "--name", "user", "--mount", own, "made:1", "sh", "-c", WAITS]).await;
         let found = run(&served, &["volume", "ls", "-q", "--filter", "label=tier=own"]).await;
@@ -99,7 +101,7 @@ fn a_mount_describes_the_volume_that_it_makes() {
     });
 }
 
-/// The directories of that name in all hierarchies of control groups.
+/// The directories with this name in all cgroup hierarchies.
 fn groups(name: &str) -> Vec<PathBuf> {
     let (mut found, mut directories) = (Vec::new(), vec![PathBuf::from("/sys/fs/cgroup")]);
     while let Some(directory) = directories.pop() {
@@ -112,7 +114,7 @@ fn groups(name: &str) -> Vec<PathBuf> {
     found
 }
 
-/// Groups that a test has made, which nobody else removes.
+/// Removes the cgroups that a test created, which nothing else cleans up.
 struct Groups(String);
 
 impl Drop for Groups {
@@ -124,7 +126,7 @@ impl Drop for Groups {
 }
 
 #[test]
-fn a_container_s_groups_are_below_the_parent_that_is_asked_for() {
+fn container_cgroups_are_under_the_requested_parent() {
     served("docker-api-cgroup-parent", async |served| {
         let name = format!("parent-{}", std::process::id());
         for parent in [format!("{name}-relative"), format!("/{name}-absolute"), format!("{name}-deep/inner")] {
@@ -140,7 +142,7 @@ fn a_container_s_groups_are_below_the_parent_that_is_asked_for() {
                 own >= 1 && groups_of.lines().filter(|line| line.contains(id.trim())).count() == own,
                 "{groups_of}"
             );
-            // Limits of a container there are changed where they are.
+            // Updates apply to the cgroups under that parent.
             run(&served, &["update", "--pids-limit", "77", id.trim()]).await;
             let limits = groups(id.trim());
             let limits = limits.iter().filter_map(|group| fs::read_to_string(group.join("pids.max")).ok());
@@ -150,13 +152,13 @@ fn a_container_s_groups_are_below_the_parent_that_is_asked_for() {
         }
         for wrong in ["../up", "a/../../b", "/", "a//b"] {
             let error = fails(&served, &["create", "--cgroup-parent", wrong, "made:1", "true"]).await;
-            assert!(error.contains("cannot be the parent"), "{wrong}: {error}");
+            assert!(error.contains("invalid cgroup parent"), "{wrong}: {error}");
         }
     });
 }
 
 #[test]
-fn real_time_processes_have_the_time_that_they_are_given() {
+fn real_time_cpu_budget_is_applied() {
     served("docker-api-realtime", async |served| {
         let error =
             fails(&served, &["create", "--cpu-rt-runtime", "9", "--cpu-rt-period", "8", "made:1", "true"]).await;
@@ -196,13 +198,13 @@ fn real_time_processes_have_the_time_that_they_are_given() {
 }
 
 #[test]
-fn a_size_is_refused_where_the_file_system_has_none() {
+fn size_limit_is_rejected_without_project_quotas() {
     served("docker-api-storage-size", async |served| {
         let error = fails(&served, &["create", "--storage-opt", "inodes=5", "made:1", "true"]).await;
         assert!(error.contains("inodes") && error.contains("unknown option"), "{error}");
         let error = fails(&served, &["create", "--storage-opt", "size=much", "made:1", "true"]).await;
         assert!(error.contains("much"), "{error}");
-        // Where it has them the same is made; what it then means is shown in the virtual machine.
+        // With project quotas the container is created. The VM tests check that the limit is enforced.
         let (fine, id, error) = docker(&served, &["create", "--storage-opt", "size=1.5g", "made:1", "true"]).await;
         if fine {
             let document = served.get(&format!("/containers/{}/json", id.trim())).await;

@@ -1,5 +1,4 @@
-//! Copies of hostile containers and of hostile archives: nothing of the host is read or written, and nothing of a container
-//! is run.
+//! Copies involving malicious containers and archives must not read or write host files, or run container code.
 
 use std::fs;
 
@@ -7,7 +6,7 @@ use hyper::Method;
 
 use crate::served::{Served, docker, run, served, until};
 
-/// What the host has and no container may have.
+/// Host content that no container may see.
 const SECRET: &str = "only the host has this";
 
 async fn start(served: &Served, name: &str, line: &str) {
@@ -15,15 +14,15 @@ async fn start(served: &Served, name: &str, line: &str) {
     until("it is ready", async || docker(served, &["exec", name, "cat", "/ready"]).await.0).await;
 }
 
-/// CVE-2018-15664: a link is swapped in between the look and the copy.
+/// CVE-2018-15664: a symlink is swapped in between the check and the copy.
 #[test]
-fn links_that_are_swapped_in_lead_nowhere() {
+fn swapped_in_symlinks_cannot_escape() {
     served("docker-api-cp-swap", async |served| {
         let host = served.root.join("host");
         fs::create_dir(&host).unwrap();
         fs::write(host.join("file"), SECRET).unwrap();
         let path = host.display();
-        // The path of the host's directory exists in the container, too, and changes into a link all the time.
+        // The host directory's path also exists in the container, where it is constantly swapped with a symlink.
         let line = format!(
             "mkdir -p /swap /own{path} {path}; echo harmless > /swap/file; echo harmless > {path}/file; \
              ln -s {path} /evil; ln -s /../../../../../..{path} /evil2; echo > /ready; \
@@ -51,9 +50,9 @@ fn links_that_are_swapped_in_lead_nowhere() {
     });
 }
 
-/// CVE-2019-14271: the container's libraries and name services are not loaded, and its programs not run.
+/// CVE-2019-14271: the container's libraries and NSS modules are not loaded, and its programs are not run.
 #[test]
-fn nothing_of_the_container_is_loaded() {
+fn no_container_code_is_loaded() {
     served("docker-api-cp-load", async |served| {
         let line = "mkdir -p /lib/x86_64-linux-gnu /lib64 /etc; for name in libnss_files.so.2 libnss_compat.so.2 libc.so.6; do \
                     echo garbage > /lib/x86_64-linux-gnu/$name; echo garbage > /lib64/$name; done; \
@@ -74,7 +73,7 @@ fn nothing_of_the_container_is_loaded() {
     });
 }
 
-/// What an archive's entries are called and lead to is the archive's maker's choice.
+/// An attacker controls the names and link targets of an archive's entries.
 #[test]
 fn hostile_entries_are_refused_by_name() {
     served("docker-api-cp-entries", async |served| {
@@ -125,11 +124,11 @@ fn hostile_entries_are_refused_by_name() {
         let cases: [(&str, Make<'_>); 7] = [
             ("../escape", named("../escape")),
             ("a/../../escape", named("a/../../escape")),
-            ("leads out", named("/../../escape")),
+            ("escapes the destination", named("/../../escape")),
             ("hard", linked("hard", "../../../../etc/passwd".to_owned())),
             ("node", device(tar::EntryType::Char)),
             ("node", device(tar::EntryType::Block)),
-            ("into can only be a directory", named("./.")),
+            ("destination must be a directory", named("./.")),
         ];
         for container in ["web", "stopped"] {
             let directory = if container == "web" { "/into" } else { "/bin" };
@@ -140,7 +139,7 @@ fn hostile_entries_are_refused_by_name() {
                 let (status, error) = served.put(&path, tar.into_inner().unwrap()).await;
                 assert!(status == 400 && error.contains(word), "{word}: {status} {error}");
             }
-            // A link of the archive is made, and what goes through it stays in the container.
+            // A symlink from the archive is created, and writes through it stay in the container.
             let mut tar = tar::Builder::new(Vec::new());
             let mut header = tar::Header::new_gnu();
             header.set_entry_type(tar::EntryType::Symlink);
@@ -149,7 +148,7 @@ fn hostile_entries_are_refused_by_name() {
             let mut header = tar::Header::new_gnu();
             header.set_size(2);
             tar.append_data(&mut header, "link/target", &b"no"[..]).unwrap();
-            // An absolute name is one below the directory, as with Docker.
+            // As in Docker, an absolute name is relative to the destination directory.
             named("/absolute")(&mut tar);
             let path = format!("/containers/{container}/archive?path={directory}");
             assert_eq!(served.put(&path, tar.into_inner().unwrap()).await.0, 200);

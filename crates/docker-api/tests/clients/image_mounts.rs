@@ -1,4 +1,4 @@
-//! Images that are mounted in containers, by the Docker CLI.
+//! Image mounts, with the Docker CLI.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use serde_json::json;
 
 use crate::served::{Served, docker_with, fails, run, served};
 
-/// An image of two layers: what the upper one removes is not there.
+/// A two-layer image whose upper layer removes a file.
 async fn make_tools(served: &Served) {
     let mut tar = tar::Builder::new(Vec::new());
     let busybox = fs::read(stack_testenv::busybox()).unwrap();
@@ -36,7 +36,7 @@ async fn make_tools(served: &Served) {
 }
 
 #[test]
-fn the_files_of_an_image_are_seen_in_another_ones_container() {
+fn image_files_are_visible_in_another_images_container() {
     served("docker-api-image-mounts", async |served| {
         make_tools(&served).await;
         let line = "cat /tools/share/greeting /tools/share/added; test -e /tools/share/removed || echo removed; \
@@ -47,7 +47,7 @@ fn the_files_of_an_image_are_seen_in_another_ones_container() {
             run(&served, &whole).await,
             "hello from another image\nsecond\nremoved\nruns\nread-only\nread-only\n"
         );
-        // An image of one layer, and a single file of it.
+        // A single-layer image, and a single file from it.
         for part in ["share", "/../share"] {
             let part = part.trim_start_matches("/../");
             let mount = format!("type=image,src=tools:base,dst=/t,image-subpath={part}");
@@ -59,12 +59,12 @@ fn the_files_of_an_image_are_seen_in_another_ones_container() {
         let seen = run(&served, &["run", "--rm", "--mount", mount, "made:1", "cat", "/greeting"]).await;
         assert_eq!(seen, "hello from another image\n");
 
-        // What is wrong is said as Docker says it.
+        // Errors use Docker's wording.
         let refused = async |mount: &str| fails(&served, &["run", "--rm", "--mount", mount, "made:1", "true"]).await;
         let error = refused("type=image,source=absent:9,target=/t").await;
         assert!(error.contains("No such image: absent:9"), "{error}");
         let error = refused("type=image,source=tools:1,target=/t,image-subpath=share/nothing").await;
-        assert!(error.contains("there is no `share/nothing` in the image"), "{error}");
+        assert!(error.contains("`share/nothing` does not exist in the image"), "{error}");
         let error = refused("type=image,source=tools:1,target=/t,image-subpath=../etc").await;
         assert!(error.contains("stays within the image"), "{error}");
         let error = refused("type=image,target=/t").await;
@@ -87,14 +87,14 @@ fn an_image_stays_while_a_container_mounts_it() {
             (&json!("image"), &json!("tools:1"), &json!("/tools"), &json!(false)),
             "{document:#}"
         );
-        // Out of it, and not into it.
+        // Files can be copied out of the mount, but not into it.
         let place = served.root.join("copied");
         run(&served, &["cp", "user:/tools/share/greeting", place.to_str().unwrap()]).await;
         assert_eq!(fs::read_to_string(&place).unwrap(), "hello from another image\n");
         let error = fails(&served, &["cp", place.to_str().unwrap(), "user:/tools/share/other"]).await;
         assert!(error.contains("read-only"), "{error}");
 
-        // Neither by name nor by pruning; with force only the name goes.
+        // It cannot be removed by name or by pruning. With force, only the name is removed.
         let error = fails(&served, &["rmi", "tools:1"]).await;
         assert!(error.contains("container") && error.contains("using"), "{error}");
         let pruned = run(&served, &["image", "prune", "-af"]).await;
@@ -102,7 +102,7 @@ fn an_image_stays_while_a_container_mounts_it() {
         run(&served, &["exec", "user", "sh", "-c", "cat /tools/share/added > /seen; echo > /go"]).await;
         assert_eq!(run(&served, &["wait", "user"]).await, "0\n");
 
-        // One that does not run is copied from and committed as well, and what is mounted is in neither image nor change.
+        // Copy and commit also work on a stopped container, and the mount appears in neither the image nor the diff.
         run(&served, &["cp", "user:/tools/share/greeting", place.to_str().unwrap()]).await;
         run(&served, &["rmi", "-f", "tools:1"]).await;
         run(&served, &["restart", "user"]).await;

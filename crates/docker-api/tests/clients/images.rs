@@ -1,4 +1,4 @@
-//! Images by the Docker CLI: they come, get names, go to other hosts, and end.
+//! Pulling, tagging, saving, loading and removing images with the Docker CLI.
 
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
@@ -32,7 +32,7 @@ fn images_are_named_saved_loaded_and_removed() {
         let history = run(&served, &["history", "--no-trunc", "--format", "{{.ID}} {{.Size}}", "made:1"]).await;
         assert!(history.starts_with("sha256:") && history.contains("MB"), "{history}");
 
-        // Out as an archive and back, with the same identifier.
+        // Save and load preserve the id.
         let id = run(&served, &["images", "-q", "--no-trunc", "made:1"]).await;
         let archive = served.root.join("saved.tar");
         let path = archive.to_str().expect("UTF-8");
@@ -48,7 +48,7 @@ fn images_are_named_saved_loaded_and_removed() {
         let (fine, _, error) = docker_with(&served, &["load"], b"this is no archive").await;
         assert!(!fine && error.contains("archive"), "{error}");
 
-        // One that containers are made of is not removed under them.
+        // An image that containers use cannot be removed.
         let container = run(&served, &["create", "made:1", "sh", "-c", "exit 0"]).await;
         assert!(run(&served, &["rmi", "team/app:2"]).await.contains("Untagged: team/app:2"));
         let error = fails(&served, &["rmi", "made:1"]).await;
@@ -89,7 +89,7 @@ fn images_are_pulled_with_progress() {
         let address = registry.address();
         let name = format!("{address}/team/app:1");
         let error = fails(&served, &["pull", &name]).await;
-        assert!(error.contains("wants a name and a password"), "{error}");
+        assert!(error.contains("requires credentials"), "{error}");
         let wrong = docker_with(&served, &["login", "-u", "teller", "--password-stdin", &address], b"no").await;
         assert!(!wrong.0 && !wrong.2.contains("sesame"), "{wrong:?}");
         let login = ["login", "-u", "teller", "--password-stdin", &address];
@@ -109,13 +109,13 @@ fn images_are_pulled_with_progress() {
         assert!(error.contains("does not match the specified platform"), "{error}");
         let (status, text) = served.refused(Method::GET, &format!("/distribution/{name}/json")).await;
         assert_eq!(status, 404, "{text}");
-        // Docker's clients send credentials as they have them; a damaged header is told without what is in it.
+        // Docker's clients send whatever credentials they have. A malformed header is reported without its content.
         let (status, text) = served.refused(Method::POST, &format!("/images/create?fromImage={name}")).await;
         assert_eq!(status, 404, "{text}");
     });
 }
 
-/// A registry that can be searched: it takes the name `user` with the password `word`, or nobody where the term says so.
+/// A searchable registry. It accepts the user `user` with the password `word`, or rejects everyone for a special term.
 async fn searched() -> (SocketAddr, Arc<Mutex<Vec<String>>>) {
     let asked = Arc::new(Mutex::new(Vec::new()));
     let noted = Arc::clone(&asked);
@@ -186,8 +186,8 @@ fn a_registry_is_searched() {
         let (_, _, error) = search(&[], "private").await;
         assert!(error.contains("Unexpected status code 401"), "{error}");
         let (_, _, error) = search(&[], "damaged").await;
-        assert!(error.contains("the results cannot be understood"), "{error}");
-        // A registry of today, which knows no search.
+        assert!(error.contains("cannot parse the search results"), "{error}");
+        // A modern registry, which does not support search.
         let registry = Registry::start().expect("a registry");
         let (_, _, error) = docker(&served, &["search", &format!("{}/box", registry.address())]).await;
         assert!(error.contains("Unexpected status code 404"), "{error}");
@@ -196,7 +196,7 @@ fn a_registry_is_searched() {
         let (status, text) = served.refused(Method::GET, "/images/search?term=http://registry/box").await;
         assert!(status == 400 && text.starts_with("invalid index name (http://registry/box)"), "{text}");
 
-        // Whoever is logged in asks by that name.
+        // A logged-in client searches with its credentials.
         let login = r#"{"auths":{"ADDRESS":{"auth":"dXNlcjp3b3Jk"}}}"#.replace("ADDRESS", &address.to_string());
         let configuration = served.root.join("client");
         std::fs::create_dir_all(&configuration).unwrap();

@@ -1,4 +1,4 @@
-//! Networks by the Docker CLI: names, addresses, and what is kept apart.
+//! Networks with the Docker CLI: names, addresses and isolation.
 
 use serde_json::json;
 
@@ -7,7 +7,7 @@ use crate::served::{docker, fails, loopback_up, run, served, until};
 const WAITS: &str = "trap 'exit 0' TERM; while :; do sleep 0.05; done";
 
 #[test]
-fn networks_are_made_used_and_removed() {
+fn networks_are_created_used_and_removed() {
     served("docker-api-networks", async |served| {
         loopback_up();
         let network =
@@ -26,7 +26,7 @@ fn networks_are_made_used_and_removed() {
         assert_eq!(run(&served, &["network", "ls", "-q", "--no-trunc", "--filter", "label=a=b"]).await, id);
         run(&served, &["network", "create", "back"]).await;
 
-        // By name, alias and the beginning of the identifier; not across networks, and not on the usual network.
+        // Resolution works by name, alias and id prefix, but not across networks or on the default network.
         let one = run(
             &served,
             &[
@@ -69,7 +69,7 @@ fn networks_are_made_used_and_removed() {
         let error = fails(&served, &["network", "rm", "front"]).await;
         assert!(error.contains("has active endpoints"), "{error}");
 
-        // Another name counts from the next start on; what goes is no longer found.
+        // A new name applies from the next start, and a removed one no longer resolves.
         run(&served, &["stop", "-t", "1", "one"]).await;
         until("the name is gone", async || !docker(&served, &["exec", "two", "nslookup", "one."]).await.0).await;
         run(&served, &["network", "connect", "--alias", "behind", "back", "one"]).await;
@@ -86,7 +86,7 @@ fn networks_are_made_used_and_removed() {
 }
 
 #[test]
-fn an_internal_network_leads_nowhere() {
+fn internal_network_has_no_external_connectivity() {
     served("docker-api-internal", async |served| {
         loopback_up();
         run(&served, &["network", "create", "--internal", "vault"]).await;

@@ -1,4 +1,4 @@
-//! Containers from their creation to their removal, by raw requests and by the Docker CLI.
+//! The container lifecycle, with raw requests and the Docker CLI.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -17,7 +17,7 @@ const WEB: &str = "aaaa0000000000000000000000000001";
 const WORK: &str = "aaaa0000000000000000000000000002";
 
 #[test]
-fn versions_and_what_is_not_there() {
+fn versions_and_missing_objects() {
     served("docker-api-surface", async |served| {
         let ping = served.send(Method::HEAD, "/_ping").await;
         assert_eq!((ping.status().as_u16(), ping.headers()["api-version"].to_str().unwrap()), (200, "1.51"));
@@ -47,7 +47,7 @@ fn versions_and_what_is_not_there() {
         for path in ["/containers/%ff/json", "/containers/x/logs"] {
             assert_eq!(served.refused(Method::GET, path).await.0, 400, "{path}");
         }
-        // Bytes that are no UTF-8 are a word like any other, and any word but a few is a yes, as with Docker.
+        // Invalid UTF-8 is just another value, and as in Docker, all but a few values mean true.
         assert_eq!(served.get("/containers/json?all=%ff").await, json!([]));
         for path in ["/containers/x/json", "/images/none/json", "/volumes/none", "/containers/x/logs?stdout=1"] {
             assert_eq!(served.refused(Method::GET, path).await.0, 404, "{path}");
@@ -56,7 +56,7 @@ fn versions_and_what_is_not_there() {
 }
 
 #[test]
-fn the_life_of_a_container() {
+fn container_lifecycle() {
     served("docker-api-life", async |served| {
         let mut events =
             served.send(Method::GET, r#"/events?filters={"container":["web"]}"#.replace('"', "%22").as_str()).await;
@@ -135,7 +135,7 @@ fn the_life_of_a_container() {
 }
 
 #[test]
-fn what_is_on_the_host() {
+fn host_objects_are_listed() {
     served("docker-api-host", async |served| {
         let info = served.get("/info").await;
         assert_eq!((&info["ID"], &info["Images"], &info["Containers"]), (&json!("test-host"), &json!(1), &json!(0)));
@@ -191,7 +191,7 @@ fn what_is_on_the_host() {
 
 #[test]
 fn the_docker_cli_can_drive_it() {
-    // The raw requests above show the same; this shows that the real client understands the answers.
+    // The raw requests above cover the same behavior. This checks that the real client understands the responses.
     served("docker-api-cli", async |served| {
         let run = async |arguments: &[&str]| {
             let (fine, output, error) = docker(&served, arguments).await;
@@ -240,7 +240,7 @@ fn the_docker_cli_can_drive_it() {
 }
 
 #[test]
-fn graphics_processors_are_those_that_the_host_describes() {
+fn gpus_come_from_the_hosts_cdi_specs() {
     served("docker-api-gpus", async |served| {
         let directory = served.root.join("real/cdi/etc");
         std::fs::create_dir_all(&directory).unwrap();

@@ -1,4 +1,4 @@
-//! Log drivers, by the Docker CLI: what is refused, what is sent, and what is read on this host all the same.
+//! Log drivers with the Docker CLI: rejected options, forwarded logs, and reading logs locally.
 
 use std::io::{BufRead as _, BufReader};
 use std::os::unix::net::UnixListener;
@@ -23,7 +23,7 @@ fn drivers_options_and_reading() {
             let told = fails(&served, &all).await;
             assert!(told.contains(text), "{told}");
         }
-        // Nobody is there: the start is refused, as Docker does it.
+        // With no receiver listening, the start fails, as in Docker.
         let path = served.root.join("receiver");
         let address = format!("syslog-address=unix://{}", path.display());
         let sent = ["--log-driver", "syslog", "--log-opt", &address, "--log-opt", "tag={{.Name}}"];
@@ -34,7 +34,7 @@ fn drivers_options_and_reading() {
         let listener = UnixListener::bind(&path).unwrap();
         let received = tokio::task::spawn_blocking(move || {
             let mut line = String::new();
-            // The first connection only looks whether somebody is there.
+            // The first connection only checks that the receiver is up.
             while line.is_empty() {
                 BufReader::new(listener.accept().unwrap().0).read_line(&mut line).unwrap();
             }

@@ -1,4 +1,4 @@
-//! What names and filters find, and what clients hear if they find nothing.
+//! Name and filter lookups, and the errors when nothing matches.
 
 use axum::http::StatusCode;
 

@@ -1,10 +1,10 @@
-//! Networks on a link of the host by the Docker CLI.
+//! macvlan and ipvlan networks, with the Docker CLI.
 
 use serde_json::Value;
 
 use crate::served::{Served, fails, run, served};
 
-/// A link of the host with a machine behind it that nobody is.
+/// A host interface whose other end is unused.
 fn make_parent(name: &str) {
     let other = format!("{name}x");
     for arguments in [
@@ -22,7 +22,7 @@ async fn inspect(served: &Served, what: &str, name: &str) -> Value {
 }
 
 #[test]
-fn macvlan_networks_are_made_used_and_pruned() {
+fn macvlan_networks_are_created_used_and_pruned() {
     served("docker-api-macvlan", async |served| {
         make_parent("par0");
         let create = [
@@ -74,7 +74,7 @@ fn macvlan_networks_are_made_used_and_pruned() {
         let refusal = fails(&served, &["network", "rm", "lan"]).await;
         assert!(refusal.contains("network lan has active endpoints"), "{refusal}");
 
-        // On and off while they run.
+        // Connect and disconnect running containers.
         run(&served, &["run", "-d", "--name", "third", "-p", "8080:80", "made:1", "sleep", "300"]).await;
         run(&served, &["network", "connect", "--ip", "10.214.0.77", "lan", "third"]).await;
         assert!(exec("web", "ping -c1 -w5 10.214.0.77").await.contains("1 packets received"));
@@ -89,7 +89,7 @@ fn macvlan_networks_are_made_used_and_pruned() {
 }
 
 #[test]
-fn what_no_link_of_the_host_can_be_is_refused() {
+fn invalid_parent_interfaces_are_rejected() {
     served("docker-api-macvlan-refused", async |served| {
         make_parent("par0");
         for (options, text) in [
@@ -113,7 +113,7 @@ fn what_no_link_of_the_host_can_be_is_refused() {
             .await;
         let format = "{{range .IPAM.Config}}{{.Subnet}} {{.Gateway}};{{end}}";
         let pools = run(&served, &["network", "inspect", "--format", format, "wide"]).await;
-        // The client says them in any order.
+        // The client prints them in any order.
         let mut pools: Vec<&str> = pools.trim().split_terminator(';').collect();
         pools.sort_unstable();
         assert_eq!(pools, ["10.215.0.0/24 10.215.0.1", "10.216.0.0/24 10.216.0.9"]);
@@ -137,7 +137,7 @@ fn what_no_link_of_the_host_can_be_is_refused() {
 }
 
 #[test]
-fn networks_are_made_of_settings_that_are_kept() {
+fn networks_are_created_from_config_only_networks() {
     served("docker-api-config-only", async |served| {
         make_parent("par0");
         let keep =
@@ -167,10 +167,10 @@ fn networks_are_made_of_settings_that_are_kept() {
         let own = &inspect(&served, "container", "web").await["NetworkSettings"]["Networks"]["lan"];
         assert_eq!(own["IPAMConfig"]["LinkLocalIPs"][0], "169.254.7.7");
         let refusal = fails(&served, &["network", "connect", "kept", "web"]).await;
-        assert!(refusal.contains("make a network of it with --config-from kept"), "{refusal}");
+        assert!(refusal.contains("create a network from it with --config-from kept"), "{refusal}");
         run(&served, &["network", "create", "front"]).await;
         let refusal = fails(&served, &["network", "connect", "--link-local-ip", "10.0.0.1", "front", "web"]).await;
-        assert!(refusal.contains("expected one of 169.254.0.0/16 or fe80::/10"), "{refusal}");
+        assert!(refusal.contains("expected an address in 169.254.0.0/16 or fe80::/10"), "{refusal}");
 
         let refusal = fails(&served, &["network", "rm", "kept"]).await;
         assert!(refusal.contains("configuration network kept is in use"), "{refusal}");

@@ -1,4 +1,4 @@
-//! The API over a real engine and a unix socket, asked by raw requests and by the real Docker CLI.
+//! Tests the API over a real engine and a Unix socket, with raw requests and the real Docker CLI.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is how a test fails, in its helpers too")]
 

@@ -1,4 +1,4 @@
-//! Networks by the Docker CLI.
+//! Networks, with the Docker CLI.
 
 use serde_json::Value;
 
@@ -10,7 +10,7 @@ async fn inspect(served: &Served, network: &str) -> Value {
 }
 
 #[test]
-fn networks_are_made_listed_and_removed() {
+fn networks_are_created_listed_and_removed() {
     served("docker-api-networks-made", async |served| {
         let id = run(
             &served,
@@ -153,7 +153,7 @@ fn containers_find_each_other_join_and_leave() {
         assert!(exec("web", "nslookup database").await.contains("10.212.0.50"));
         run(&served, &["rename", "database", "db"]).await;
 
-        // While it runs.
+        // While the container is running.
         run(&served, &["network", "connect", "--alias", "vault", "--ip", "10.213.0.7", "back", "db"]).await;
         assert!(exec("db", "ip -o addr show eth1; cat /etc/hosts").await.contains("10.213.0.7"));
         let addresses =
@@ -172,7 +172,7 @@ fn containers_find_each_other_join_and_leave() {
         let refusal = fails(&served, &["network", "disconnect", "back", "db"]).await;
         assert!(refusal.contains("is not connected to network back"), "{refusal}");
 
-        // While it does not.
+        // While it is stopped.
         run(&served, &["stop", "-t", "0", "db"]).await;
         run(&served, &["network", "connect", "--gw-priority", "9", "back", "db"]).await;
         run(&served, &["network", "disconnect", "front", "db"]).await;
@@ -180,7 +180,7 @@ fn containers_find_each_other_join_and_leave() {
         let routes = exec("db", "ip route").await;
         assert!(routes.contains("default via 10.213.0.1") && !routes.contains("10.212"), "{routes}");
 
-        // On the usual network there are no names, until one with names is joined.
+        // The default network has no name resolution until the container joins a network that does.
         run(&served, &["run", "-d", "--name", "plain", "made:1", "sleep", "300"]).await;
         assert!(!exec("plain", "cat /etc/resolv.conf").await.contains("127.0.0.11"));
         run(&served, &["network", "connect", "back", "plain"]).await;
@@ -205,7 +205,7 @@ fn containers_find_each_other_join_and_leave() {
 }
 
 #[test]
-fn networks_with_ipv6_ranges_of_ports_and_a_network_that_is_gone() {
+fn ipv6_port_ranges_and_a_removed_network() {
     served("docker-api-networks-ipv6", async |served| {
         let create = ["network", "create", "--ipv6", "--subnet", "fd00:213::/64", "--subnet", "10.214.0.0/24", "six"];
         run(&served, &create).await;
@@ -255,7 +255,7 @@ fn networks_with_ipv6_ranges_of_ports_and_a_network_that_is_gone() {
         let bound = run(&served, &["inspect", "--format", "{{json .NetworkSettings.Ports}}", "routed"]).await;
         assert!(!bound.contains("8080"), "{bound}");
 
-        // A network that was removed while a container of it was stopped.
+        // A network that was removed while one of its containers was stopped.
         run(&served, &["network", "create", "passing"]).await;
         run(&served, &["create", "--name", "left", "--network", "passing", "made:1", "sleep", "300"]).await;
         run(&served, &["network", "rm", "passing"]).await;

@@ -1,4 +1,4 @@
-//! A real engine behind a unix socket, and the clients that ask it.
+//! A real engine behind a Unix socket, and clients for it.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -23,7 +23,7 @@ pub struct Served {
     pub engine: Engine,
     pub socket: PathBuf,
     pub root: PathBuf,
-    /// The parent of the cgroups of containers. It is removed after the test.
+    /// The parent cgroup for containers. It is removed after the test.
     #[allow(dead_code, reason = "not every test binary needs it")]
     pub cgroup: String,
 }
@@ -105,7 +105,7 @@ impl Served {
         tokio::time::timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap()
     }
 
-    /// Sends a body, and is answered with a status and a message.
+    /// Sends a body and returns the status and message.
     pub async fn put(&self, path: &str, body: impl Into<Bytes>) -> (u16, String) {
         let stream = UnixStream::connect(&self.socket).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
@@ -119,7 +119,7 @@ impl Served {
         (status, message.unwrap_or_default())
     }
 
-    /// Posts a document, and is answered with a status and a message.
+    /// Posts a JSON document and returns the status and message.
     pub async fn post_json(&self, path: &str, body: &Value) -> (u16, String) {
         let stream = UnixStream::connect(&self.socket).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
@@ -191,7 +191,7 @@ where
     serve(name, UserNamespaces::default(), test);
 }
 
-/// The same with a daemon that gives containers user namespaces.
+/// Like `served`, with user namespaces enabled.
 pub fn served_with_users<F, R>(name: &'static str, test: F)
 where
     F: FnOnce(Arc<Served>) -> R + Send + 'static,
@@ -212,12 +212,12 @@ where
     });
 }
 
-/// Runs the Docker CLI: whether it says that all went well, and what it writes.
+/// Runs the Docker CLI. Returns whether it succeeded, and its stdout and stderr.
 pub async fn docker(served: &Served, arguments: &[&str]) -> (bool, String, String) {
     docker_with(served, arguments, b"").await
 }
 
-/// The same, with standard input.
+/// Like `docker`, with stdin.
 pub async fn docker_with(served: &Served, arguments: &[&str], input: &[u8]) -> (bool, String, String) {
     let mut command = tokio::process::Command::new(stack_testenv::tool("bin/docker"));
     command.arg("-H").arg(format!("unix://{}", served.socket.display())).args(arguments).kill_on_drop(true);
@@ -228,7 +228,7 @@ pub async fn docker_with(served: &Served, arguments: &[&str], input: &[u8]) -> (
     let input = input.to_vec();
     tokio::spawn(async move {
         use tokio::io::AsyncWriteExt as _;
-        // A client that does not want it has closed it.
+        // The client may have closed its stdin.
         let _ = stdin.write_all(&input).await;
     });
     let output = tokio::time::timeout(PATIENCE, child.wait_with_output()).await.expect("the CLI ends").unwrap();
@@ -236,7 +236,7 @@ pub async fn docker_with(served: &Served, arguments: &[&str], input: &[u8]) -> (
     (output.status.success(), text(&output.stdout), text(&output.stderr))
 }
 
-/// Runs a program with its standard input closed: whether it says that all went well, and what it writes, errors last.
+/// Runs a program with stdin closed. Returns whether it succeeded, and its stdout followed by stderr.
 pub async fn program(command: &mut tokio::process::Command) -> (bool, String) {
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     let output = tokio::time::timeout(2 * PATIENCE, command.output()).await.expect("it ends").expect("it runs");
@@ -244,27 +244,27 @@ pub async fn program(command: &mut tokio::process::Command) -> (bool, String) {
     (output.status.success(), text(&output.stdout) + &text(&output.stderr))
 }
 
-/// Runs the Docker CLI, which must succeed. What it writes.
+/// Runs the Docker CLI, which must succeed, and returns its output.
 pub async fn run(served: &Served, arguments: &[&str]) -> String {
     let (fine, output, error) = docker(served, arguments).await;
     assert!(fine, "docker {arguments:?}: {output}{error}");
     output
 }
 
-/// Runs the Docker CLI, which must fail. What it complains of.
+/// Runs the Docker CLI, which must fail, and returns its error output.
 pub async fn fails(served: &Served, arguments: &[&str]) -> String {
     let (fine, output, error) = docker(served, arguments).await;
     assert!(!fine, "docker {arguments:?} did not fail: {output}");
     error
 }
 
-/// Brings up the loopback interface of the host that the test is.
+/// Brings up the loopback interface in the test's network namespace.
 pub fn loopback_up() {
     let outcome = std::process::Command::new("ip").args(["link", "set", "lo", "up"]).status().expect("ip runs");
     assert!(outcome.success());
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 pub async fn until(what: &str, condition: impl AsyncFn() -> bool) {
     let deadline = tokio::time::Instant::now() + PATIENCE;
     while !condition().await {

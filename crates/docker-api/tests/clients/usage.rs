@@ -1,4 +1,4 @@
-//! What containers use, by the Docker CLI.
+//! Resource usage, with the Docker CLI.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use crate::served::{fails, run, served, until};
 
 #[test]
-fn what_a_container_uses_is_told() {
+fn container_stats_are_reported() {
     served("docker-api-usage", async |served| {
         let busy = "while :; do :; done & while :; do sleep 0.05; done";
         run(&served, &["network", "create", "front"]).await;
@@ -14,7 +14,7 @@ fn what_a_container_uses_is_told() {
             .await;
         let look: Value = served.get("/containers/busy/stats?stream=0").await;
         let total = |document: &Value| document["cpu_usage"]["total_usage"].as_u64().unwrap();
-        // Most of a processor for a second, whatever else the host does.
+        // The container uses most of a CPU for a second, so this holds even on a busy host.
         assert!(total(&look["cpu_stats"]) > total(&look["precpu_stats"]) + 10_000_000, "{look:#}");
         assert!(look["cpu_stats"]["system_cpu_usage"].as_u64() > look["precpu_stats"]["system_cpu_usage"].as_u64());
         assert_eq!(look["memory_stats"]["limit"], json!(64 << 20));
@@ -43,7 +43,7 @@ fn what_a_container_uses_is_told() {
 }
 
 #[test]
-fn what_lies_on_the_disk_is_told() {
+fn disk_usage_is_reported() {
     served("docker-api-disk", async |served| {
         run(&served, &["tag", "made:1", "other:1"]).await;
         run(&served, &["volume", "create", "data"]).await;
@@ -71,7 +71,7 @@ fn what_lies_on_the_disk_is_told() {
 }
 
 #[test]
-fn what_a_container_has_changed_is_told() {
+fn container_changes_are_reported() {
     served("docker-api-changes", async |served| {
         let changes = async |name: &str, options: &[&str], line: &str| {
             let mut arguments = vec!["run", "--name", name];
@@ -83,14 +83,15 @@ fn what_a_container_has_changed_is_told() {
         assert_eq!(changes("none", &[], "true").await, "", "what its start makes is no change of its own");
         assert_eq!(served.get("/containers/none/changes").await, serde_json::Value::Null);
         let busybox = format!("{}:/t/busybox:ro", stack_testenv::busybox().display());
-        // In a directory of the image, one of its own, and a link to a directory that the host has, too.
+        // Changes in an image directory and in a new directory, and a symlink to a directory that also exists on the
+        // host.
         let line = "B=/t/busybox; echo > /bin/new; $B rm /bin/seq; $B ln -s /etc /link; echo > /own; $B mv /own /mine; \
                     $B mkdir /made; echo > /made/file; echo > /gone; $B rm /gone; $B chmod 700 /bin/sleep";
         let seen = changes("one", &["-v", &busybox], line).await;
         let wanted =
             "C /bin\nA /bin/new\nD /bin/seq\nC /bin/sh\nA /link\nA /made\nA /made/file\nA /mine\nA /t\nA /t/busybox\n";
         assert_eq!(seen, wanted);
-        // A directory that is made anew hides the image's.
+        // A recreated directory hides the image's.
         let line = "B=/t/busybox; $B mv /bin /old; $B mkdir /bin; echo > /bin/sh";
         let seen = changes("two", &["-v", &busybox], line).await;
         for wanted in ["C /bin\n", "C /bin/sh\n", "D /bin/seq\n", "A /old\n", "A /old/sh\n"] {

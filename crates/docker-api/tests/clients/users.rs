@@ -1,4 +1,4 @@
-//! User namespaces by the Docker CLI: what a daemon that gives them to containers says, refuses, and copies.
+//! User namespaces with the Docker CLI: what a daemon that enables them reports, rejects and copies.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -20,14 +20,14 @@ async fn inspected(served: &Served, container: &str, format: &str) -> String {
     run(served, &["inspect", "--format", format, container]).await.trim_end().to_owned()
 }
 
-/// The line of a container's root in its map of users.
+/// The uid_map line for the container's root.
 async fn map(served: &Served, container: &str) -> Vec<String> {
     let pid = inspected(served, container, "{{.State.Pid}}").await;
     let text = fs::read_to_string(format!("/proc/{pid}/uid_map")).unwrap();
     text.split_whitespace().map(str::to_owned).collect()
 }
 
-/// Who owns what in an archive.
+/// The owner of each entry in an archive.
 fn owners(archive: &[u8]) -> BTreeMap<String, (u64, u64)> {
     let mut archive = tar::Archive::new(archive);
     let entries = archive.entries().unwrap().map(|entry| {
@@ -49,7 +49,7 @@ fn archive_with(name: &str, owner: u64) -> Vec<u8> {
     archive.into_inner().unwrap()
 }
 
-/// A file below a directory, by its name.
+/// Finds a file by name under a directory.
 fn find(directory: &Path, name: &str) -> Option<PathBuf> {
     fs::read_dir(directory).ok()?.map(Result::unwrap).find_map(|entry| {
         if entry.file_name() == *name {
@@ -73,7 +73,7 @@ fn a_daemon_gives_containers_user_namespaces() {
         run(&served, &["run", "-d", "--name", "web", "made:1", "sh", "-c", WAITS]).await;
         assert_eq!(map(&served, "web").await, ["0", "1000000", "65536"]);
         assert_eq!(inspected(&served, "web", "{{json .HostConfig.UsernsMode}}").await, "\"\"");
-        // What is mounted of an image belongs to whom it belongs in the image, as the container's own files do.
+        // Files in an image mount have the same owners as in the image, like the container's own files.
         let mounted = ["--mount", "type=image,source=made:1,target=/image", "made:1"];
         let owner = ["run", "--rm"].into_iter().chain(mounted).chain(["sh", "-c", "ls -ln /image/bin | tail -1"]);
         let owner = run(&served, &owner.collect::<Vec<_>>()).await;
@@ -93,7 +93,7 @@ fn a_daemon_gives_containers_user_namespaces() {
             assert!(said.contains(words), "{said}");
             run(&served, &["run", "--rm", "--userns=host", option, "made:1", "true"]).await;
         }
-        // Beside another container.
+        // Sharing namespaces with another container.
         run(
             &served,
             &[
@@ -116,7 +116,7 @@ fn a_daemon_gives_containers_user_namespaces() {
         let said =
             fails(&served, &["run", "--rm", "--userns=host", "--network", "container:web", "made:1", "true"]).await;
         assert!(said.contains("has a user namespace"), "{said}");
-        // A terminal, and what is written to and read from it.
+        // Input and output streams.
         let (done, output, error) =
             docker_with(&served, &["run", "-i", "--rm", "made:1", "cat"], b"through the pipe").await;
         assert!(done && output == "through the pipe", "{output} {error}");
@@ -136,7 +136,7 @@ fn a_daemon_gives_containers_user_namespaces() {
         )
         .await;
         assert!(output.contains("out") && output.contains("kept"), "{output}");
-        // Ports below 1024, names, and the files of the network.
+        // Ports below 1024, names, and the network configuration files.
         let output = shell(
             &served,
             "web",
@@ -148,7 +148,7 @@ fn a_daemon_gives_containers_user_namespaces() {
 }
 
 #[test]
-fn files_are_copied_with_the_owners_that_the_container_knows() {
+fn files_are_copied_with_container_side_owners() {
     served_with_users("docker-api-users-copies", async |served| {
         let line = format!(
             "ln -s sh /bin/chown; ln -s sh /bin/stat; echo a > /mine; echo b > /its; chown 33:44 /its; echo ready; {WAITS}"
@@ -170,7 +170,7 @@ fn files_are_copied_with_the_owners_that_the_container_knows() {
         }
         let (status, said) = served.put("/containers/web/archive?path=/", archive_with("too-far", 70_000)).await;
         assert!(status >= 400 && said.contains("user namespace"), "{status} {said}");
-        // By the CLI, in and out.
+        // Copy in and out with the CLI.
         let local = served.root.join("local");
         fs::write(&local, "from the host").unwrap();
         run(&served, &["cp", local.to_str().unwrap(), "web:/data/copied"]).await;
@@ -182,7 +182,7 @@ fn files_are_copied_with_the_owners_that_the_container_knows() {
         assert_eq!(owner_on_disk(&served, "volumes", "copied"), (0, 0));
         run(&served, &["cp", "web:/its", served.root.join("its").to_str().unwrap()]).await;
         assert_eq!(fs::read_to_string(served.root.join("its")).unwrap(), "b\n");
-        // The whole of it, what differs, and an image of it.
+        // Export, diff and commit.
         let (_, exported) = served.bytes(Method::GET, "/containers/web/export").await;
         let exported = owners(&exported);
         assert_eq!((exported["mine"], exported["its"], exported["bin/sh"]), ((0, 0), (33, 44), (0, 0)));
@@ -193,7 +193,7 @@ fn files_are_copied_with_the_owners_that_the_container_knows() {
         assert_eq!(run(&served, &stat).await, "33:44\n0:0\n");
         let stat = ["run", "--rm", "--userns=host", "made:2", "sh", "-c", "stat -c '%u:%g' /its /mine"];
         assert_eq!(run(&served, &stat).await, "33:44\n0:0\n");
-        // While it does not run its files are those of the disk.
+        // While the container is stopped, its files are read directly from disk.
         run(&served, &["stop", "-t", "5", "web"]).await;
         let put = served.put("/containers/web/archive?path=/", archive_with("late", 33)).await;
         assert_eq!(put, (200, String::new()));

@@ -1,11 +1,11 @@
-//! Volumes by the Docker CLI.
+//! Volumes, with the Docker CLI.
 
 use serde_json::json;
 
 use crate::served::{fails, run, served};
 
 #[test]
-fn volumes_are_made_used_kept_and_removed() {
+fn volumes_are_created_used_kept_and_removed() {
     served("docker-api-volumes", async |served| {
         assert_eq!(run(&served, &["volume", "create", "--label", "a=b", "data"]).await.trim(), "data");
         assert_eq!(run(&served, &["volume", "create", "data"]).await.trim(), "data");
@@ -41,7 +41,7 @@ fn is_mounted(point: &std::path::Path) -> bool {
 }
 
 #[test]
-fn volumes_are_what_is_mounted_while_somebody_runs_with_them() {
+fn volumes_are_mounted_only_while_in_use() {
     served("docker-api-volume-options", async |served| {
         let place = served.root.join("srv");
         std::fs::create_dir(&place).unwrap();
@@ -60,7 +60,7 @@ fn volumes_are_what_is_mounted_while_somebody_runs_with_them() {
         let point = |name: &str| served.engine.volumes().data(name).unwrap().canonicalize().unwrap();
         assert!(!is_mounted(&point("bound")), "nobody has it");
 
-        // Two containers share what is in memory; it goes with the second. Each waits for the other.
+        // Two containers share a tmpfs volume, which is unmounted when the second exits. Each waits for the other.
         let first = "while ! test -e /x/here; do sleep 0.05; done; mv /x/here /x/seen";
         let second = "echo > /x/here; while ! test -e /x/seen; do sleep 0.05; done";
         run(&served, &["run", "-d", "--name", "one", "-v", "memory:/x", "made:1", "sh", "-c", first]).await;
@@ -75,17 +75,17 @@ fn volumes_are_what_is_mounted_while_somebody_runs_with_them() {
         assert!(error.contains("wrong") && error.contains("nonesuch"), "{error}");
         assert!(fails(&served, &["volume", "create", "-o", "colour=red", "x"]).await.contains("colour"));
         let error = fails(&served, &["volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "bound"]).await;
-        assert!(error.contains("other options"), "{error}");
-        // What is bound there is not removed with the volume.
+        assert!(error.contains("different options"), "{error}");
+        // Removing the volume does not remove the bind-mounted data.
         run(&served, &["volume", "rm", "bound", "memory", "wrong"]).await;
         assert!(place.join("file").exists());
     });
 }
 
 #[test]
-fn an_empty_volume_belongs_to_whom_the_images_directory_does() {
+fn empty_volume_gets_the_owner_of_the_image_directory() {
     served("docker-api-volume-owner", async |served| {
-        // A directory with nothing in it, as Grafana's and Prometheus' images have.
+        // An empty directory, as in the Grafana and Prometheus images.
         let make = "ln -s sh /bin/chown; ln -s sh /bin/stat; mkdir /data; chown 1000:1000 /data; chmod 700 /data";
         run(&served, &["run", "--name", "maker", "made:1", "sh", "-c", make]).await;
         run(&served, &["commit", "maker", "own:1"]).await;
@@ -95,11 +95,11 @@ fn an_empty_volume_belongs_to_whom_the_images_directory_does() {
             async move { run(served, &[&["run"], more, &["own:1", "sh", "-c", look]].concat()).await }
         };
         assert_eq!(seen(&["--rm", "-u", "1000", "-v", "new:/data"]).await, "700 1000:1000\nwritable\n");
-        // What a container has made of an empty volume stays when it is started again.
+        // A container's changes to an empty volume survive a restart.
         let change = "stat -c %a /data; chmod 750 /data";
         run(&served, &["run", "--name", "again", "-v", "changed:/data", "own:1", "sh", "-c", change]).await;
         assert_eq!(run(&served, &["start", "-a", "again"]).await, "750\n");
-        // Where the image has no such directory the volume keeps its owner.
+        // If the image has no such directory, the volume keeps its owner.
         let give = "ln -s sh /bin/chown; chown 7:7 /v";
         run(&served, &["run", "--rm", "-v", "given:/v", "made:1", "sh", "-c", give]).await;
         let look = "ln -s sh /bin/stat; stat -c %u /v";

@@ -1,4 +1,4 @@
-//! Attaching to containers: before and after the start, from now or from the beginning, by many at once.
+//! Attaching to containers: before and after the start, with and without replay, and with several clients.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -8,7 +8,7 @@ use tokio::net::UnixStream;
 use super::served::{Served, served};
 use super::support::PATIENCE;
 
-/// Makes a container that runs a line of shell without a network.
+/// Creates a container that runs a shell command without a network.
 async fn create(served: &Served, name: &str, line: &str, more: Value) {
     let mut body = json!({
         "Image": "box:1", "Cmd": ["sh", "-c", line], "HostConfig": {"NetworkMode": "none"},
@@ -24,14 +24,14 @@ async fn start(served: &Served, name: &str) {
     assert_eq!(served.ask(Method::POST, &format!("/containers/{name}/start"), None).await.0, 204);
 }
 
-/// The only shim below a directory.
+/// The only shim under a directory.
 fn shim_of(root: &std::path::Path) -> i32 {
     let found = super::support::processes_with(root.join("real/run/containers").to_str().unwrap());
     assert_eq!(found.len(), 1);
     found[0]
 }
 
-/// The most memory that a process has had, in KiB (proc_pid_status(5)).
+/// A process's peak memory usage, in KiB (proc_pid_status(5)).
 fn peak_memory(pid: i32) -> i64 {
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
@@ -51,7 +51,7 @@ async fn frame(stream: &mut UnixStream) -> Option<(u8, String)> {
     Some((head[0], String::from_utf8(content).unwrap()))
 }
 
-/// Everything of one channel until the end.
+/// Reads one channel until EOF.
 async fn rest(stream: &mut UnixStream, channel: u8) -> String {
     let mut all = String::new();
     while let Some((found, text)) = frame(stream).await {
@@ -65,7 +65,7 @@ async fn rest(stream: &mut UnixStream, channel: u8) -> String {
 const ALL: &str = "stream=1&stdin=1&stdout=1&stderr=1";
 
 #[test]
-fn many_are_attached_at_once_and_the_input_ends_with_the_first() {
+fn several_clients_attach_and_stdin_closes_with_the_first() {
     served("interactive-attach", async |served| {
         let line = "echo first; read word; echo got $word; cat; echo over >&2";
         create(&served, "web", line, json!({"OpenStdin": true, "StdinOnce": true})).await;
@@ -74,7 +74,7 @@ fn many_are_attached_at_once_and_the_input_ends_with_the_first() {
         let (head, mut two) = served.hijack("/v1.41/containers/web/attach?stream=1&stdout=1", &Value::Null).await;
         assert!(head.contains("application/vnd.docker.raw-stream"), "older clients know no other: {head}");
         start(&served, "web").await;
-        // Before its first word.
+        // Attached before its first output.
         assert_eq!(frame(&mut one).await, Some((1, "first\n".to_owned())));
         one.write_all(b"this\n").await.unwrap();
         assert_eq!(frame(&mut one).await, Some((1, "got this\n".to_owned())));
@@ -84,7 +84,7 @@ fn many_are_attached_at_once_and_the_input_ends_with_the_first() {
         let (_, mut now) = served.hijack("/containers/web/attach?stream=1&stdout=1", &Value::Null).await;
         one.write_all(b"more\n").await.unwrap();
         assert_eq!(frame(&mut now).await, Some((1, "more\n".to_owned())), "nothing from before");
-        // Half of the connection closed: the program reads the end, and its answer still comes.
+        // After a half-close, the program reads EOF and its output still arrives.
         one.shutdown().await.unwrap();
         assert_eq!(frame(&mut one).await, Some((1, "more\n".to_owned())));
         assert_eq!(frame(&mut one).await, Some((2, "over\n".to_owned())));
@@ -97,7 +97,7 @@ fn many_are_attached_at_once_and_the_input_ends_with_the_first() {
 }
 
 #[test]
-fn a_client_that_dies_is_not_noticed() {
+fn client_disconnect_does_not_affect_the_container() {
     served("interactive-attach-death", async |served| {
         let line = "n=0; while read word; do n=$((n+1)); echo $n $word; done; echo end";
         create(&served, "web", line, json!({"OpenStdin": true})).await;
@@ -106,7 +106,7 @@ fn a_client_that_dies_is_not_noticed() {
         one.write_all(b"a\n").await.unwrap();
         assert_eq!(frame(&mut one).await, Some((1, "1 a\n".to_owned())));
         drop(one);
-        // Without StdinOnce the input outlives whoever sent it.
+        // Without StdinOnce, stdin stays open after its client disconnects.
         let (_, mut two) = served.hijack(&format!("/containers/web/attach?{ALL}"), &Value::Null).await;
         two.write_all(b"b\n").await.unwrap();
         assert_eq!(frame(&mut two).await, Some((1, "2 b\n".to_owned())));
@@ -118,7 +118,7 @@ fn a_client_that_dies_is_not_noticed() {
 }
 
 #[test]
-fn a_client_that_reads_nothing_is_cut_off_and_others_lose_nothing() {
+fn stalled_client_is_disconnected_and_others_lose_nothing() {
     served("interactive-attach-slow", async |served| {
         let line = "read go; seq 1 400000; echo end; read stay";
         create(&served, "web", line, json!({"OpenStdin": true})).await;
@@ -144,7 +144,7 @@ fn a_client_that_reads_nothing_is_cut_off_and_others_lose_nothing() {
 }
 
 #[test]
-fn what_is_wrong_is_said_before_the_connection_is_taken() {
+fn errors_are_reported_before_the_connection_is_hijacked() {
     served("interactive-attach-wrong", async |served| {
         create(&served, "web", "echo hi", json!({})).await;
         let ask = async |path: &str| served.ask(Method::POST, path, None).await;
@@ -157,7 +157,7 @@ fn what_is_wrong_is_said_before_the_connection_is_taken() {
 }
 
 #[test]
-fn keys_leave_a_terminal_whoever_sends_them() {
+fn detach_keys_work_from_any_client() {
     served("interactive-attach-keys", async |served| {
         create(
             &served,
@@ -192,7 +192,7 @@ async fn until_shown(stream: &mut UnixStream, text: &str) {
     }
 }
 
-/// One message of a WebSocket from the daemon (RFC 6455): its kind and content.
+/// Reads one WebSocket message from the daemon (RFC 6455): its opcode and payload.
 async fn message(stream: &mut UnixStream) -> (u8, Vec<u8>) {
     let mut head = [0; 2];
     tokio::time::timeout(PATIENCE, stream.read_exact(&mut head)).await.expect("a message comes").unwrap();
@@ -207,7 +207,7 @@ async fn message(stream: &mut UnixStream) -> (u8, Vec<u8>) {
 }
 
 #[test]
-fn a_web_page_can_attach() {
+fn websocket_client_can_attach() {
     served("interactive-attach-web", async |served| {
         create(&served, "web", "echo ready; read word; echo got $word", json!({"OpenStdin": true})).await;
         let mut stream = UnixStream::connect(&served.socket).await.unwrap();
@@ -221,7 +221,7 @@ fn a_web_page_can_attach() {
             head.push(tokio::time::timeout(PATIENCE, stream.read_u8()).await.expect("it answers").unwrap());
         }
         let head = String::from_utf8(head).unwrap().to_ascii_lowercase();
-        // The answer to the key of RFC 6455, section 1.3.
+        // The accept value for the sample key in RFC 6455, section 1.3.
         assert!(head.starts_with("http/1.1 101 ") && head.contains("s3pplmbitxaq9kygzzhzrbk+xoo="), "{head}");
         start(&served, "web").await;
         assert_eq!(message(&mut stream).await, (2, b"ready\n".to_vec()));

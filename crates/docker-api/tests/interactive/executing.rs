@@ -1,4 +1,4 @@
-//! `docker exec`, and its requests one by one.
+//! `docker exec`, and its individual requests.
 
 use hyper::Method;
 use serde_json::{Value, json};
@@ -24,7 +24,7 @@ fn docker_exec_in_its_everyday_forms() {
         assert!(missing.output.contains("executable file not found in $PATH"), "{missing:?}");
         let nowhere = served.docker(&["exec", "-w", "/not/there", "web", "true"]).await;
         assert_eq!(nowhere.code, 127, "{nowhere:?}");
-        // Refused before anything is attached.
+        // Rejected before anything is attached.
         let unknown = served.docker(&["exec", "-u", "stranger", "web", "true"]).await;
         let reason = "unable to find user stranger: no matching entries in passwd file";
         assert!(unknown.code == 1 && unknown.error.trim_end().ends_with(reason), "{unknown:?}");
@@ -57,7 +57,7 @@ async fn created(served: &Served, body: Value) -> String {
 }
 
 #[test]
-fn the_life_of_an_exec() {
+fn exec_lifecycle() {
     served("interactive-exec-life", async |served| {
         let body = json!({"Image": "box:1", "Cmd": ["sleep", "600"], "HostConfig": {"NetworkMode": "none"}});
         assert_eq!(served.ask(Method::POST, "/containers/create?name=web", Some(body)).await.0, 201);
@@ -100,7 +100,7 @@ fn the_life_of_an_exec() {
         assert_eq!(served.ask(Method::GET, &format!("/exec/{}/json", "0".repeat(64)), None).await.0, 404);
         assert_eq!(served.ask(Method::POST, "/exec/nonsense/start", Some(json!({}))).await.0, 404);
 
-        // A terminal has the size that it was asked for with from its first moment, and who starts it need not know of it.
+        // The TTY has the requested size from the beginning, even if the start request does not mention a TTY.
         let sized = json!({"Cmd": ["stty", "size"], "Tty": true, "AttachStdout": true, "ConsoleSize": [57, 123]});
         let id = created(&served, sized).await;
         let (_, mut stream) = served.hijack(&format!("/v1.43/exec/{id}/start"), &json!({"Detach": false})).await;

@@ -1,4 +1,4 @@
-//! What scripts and tools take for granted of containers, because it has always been so.
+//! Long-standing container behavior that scripts and tools rely on.
 
 use hyper::Method;
 
@@ -6,7 +6,7 @@ use super::hosting::run;
 use super::served::served;
 
 #[test]
-fn the_hosts_devices_and_control_groups_are_given_whole() {
+fn host_devices_and_cgroups_can_be_passed_through() {
     served("habits-whole", async |served| {
         let seen = run(&served, &["-v", "/dev:/dev"], "echo lost > /dev/null && ls -d /dev/null /dev/full").await;
         assert_eq!(seen, "/dev/full\n/dev/null\n");
@@ -16,7 +16,7 @@ fn the_hosts_devices_and_control_groups_are_given_whole() {
         let groups = ["--privileged", "--cgroupns", "host", "-v", "/sys/fs/cgroup:/sys/fs/cgroup"];
         let here = std::fs::read_dir("/sys/fs/cgroup").unwrap().count();
         assert_eq!(run(&served, &groups, "ls -A /sys/fs/cgroup | wc -l").await.trim(), here.to_string());
-        // Nothing was made among the host's.
+        // Nothing was created in the host's /dev.
         assert!(!std::path::Path::new("/dev/mine").exists() && !std::path::Path::new("/dev/core").is_dir());
     });
 }
@@ -61,7 +61,7 @@ fn a_container_is_marked_as_one() {
 }
 
 #[test]
-fn who_has_killed_a_container_can_clear_up_at_once() {
+fn killed_container_can_be_removed_immediately() {
     served("habits-kill", async |served| {
         for _ in 0..8 {
             served.fine(&["network", "create", "passing"]).await;
@@ -74,14 +74,14 @@ fn who_has_killed_a_container_can_clear_up_at_once() {
 }
 
 #[test]
-fn who_sends_more_than_is_read_is_told_all_the_same() {
+fn client_gets_the_error_while_still_sending() {
     served("habits-unread", async |served| {
         served.fine(&["run", "-d", "--name", "one", "box:1", "sleep", "600"]).await;
         let much = vec![b'x'; 2 << 20];
         for _ in 0..20 {
             let ended = served.docker_with(&much, &["exec", "-i", "one", "sh", "-c", "exit 3"]).await;
             assert_eq!(ended.code, 3, "{ended:?}");
-            // That this is no archive is known long before its end.
+            // The daemon rejects the archive long before the client has sent it all.
             let refused = served.docker_with(&much, &["load"]).await;
             assert!(refused.code == 1 && !refused.error.contains("broken pipe"), "{refused:?}");
             assert!(!refused.error.contains("reset by peer") && !refused.error.is_empty(), "{refused:?}");
@@ -90,7 +90,7 @@ fn who_sends_more_than_is_read_is_told_all_the_same() {
 }
 
 #[test]
-fn older_clients_are_told_where_a_container_is() {
+fn older_clients_get_the_container_address() {
     served("habits-inspect", async |served| {
         served.fine(&["run", "-d", "--name", "one", "--expose", "81", "box:1", "sleep", "600"]).await;
         let address = run(&served, &["--network", "container:one"], "ip -4 -o addr show eth0").await;

@@ -1,4 +1,4 @@
-//! What `docker run` can ask of the host: each option as a container sees it.
+//! Host options of `docker run`, each as the container sees it.
 
 use http_body_util::BodyExt as _;
 use hyper::Method;
@@ -7,7 +7,7 @@ use serde_json::json;
 use super::served::{Served, served, until};
 use super::support::PATIENCE;
 
-/// The output of a shell line in a new container.
+/// Runs a shell command in a new container and returns its output.
 pub async fn run(served: &Served, options: &[&str], line: &str) -> String {
     let mut arguments = vec!["run", "--rm"];
     arguments.extend(options);
@@ -16,7 +16,7 @@ pub async fn run(served: &Served, options: &[&str], line: &str) -> String {
 }
 
 #[test]
-fn mounts_as_they_are_asked_for() {
+fn mounts_match_the_request() {
     served("hosting-mounts", async |served| {
         let place = served.root.join("shared");
         std::fs::create_dir_all(place.join("below")).unwrap();
@@ -34,11 +34,11 @@ fn mounts_as_they_are_asked_for() {
         let absent = format!("type=bind,source={}/absent,target=/in", served.root.display());
         let refused = served.docker(&["run", "--rm", "--mount", &absent, "box:1", "true"]).await;
         assert_eq!(refused.code, 125, "{refused:?}");
-        // A volume takes the image's content, unless it is told not to.
+        // A volume is populated from the image unless that is disabled.
         assert_eq!(run(&served, &["-v", "filled:/data"], "cat /data/seed").await, "from the image\n");
         assert_eq!(run(&served, &["-v", "bare:/data:nocopy"], "ls /data").await, "");
         run(&served, &["-v", "filled:/v"], "mkdir /v/part; echo inner > /v/part/word").await;
-        // The CLI may be older than this option of a volume, so it is asked for directly.
+        // The CLI may predate this volume option, so use the API directly.
         let mount = json!({"Type": "volume", "Source": "filled", "Target": "/p", "VolumeOptions": {"Subpath": "part"}});
         let body = json!({"Image": "box:1", "Cmd": ["cat", "/p/word"], "HostConfig": {"NetworkMode": "none", "Mounts": [mount]}});
         assert_eq!(served.ask(Method::POST, "/containers/create?name=part", Some(body)).await.0, 201);
@@ -54,7 +54,7 @@ fn mounts_as_they_are_asked_for() {
             "read-only\n"
         );
         assert!(run(&served, &["--shm-size", "1m"], "df -k /dev/shm | tail -1").await.contains(" 1024 "));
-        // Those of another container, and the anonymous ones go with it.
+        // Volumes from another container. Its anonymous ones are removed with it.
         served.fine(&["create", "--name", "owner", "-v", "/own", "-v", "filled:/v", "box:1", "true"]).await;
         let taken =
             run(&served, &["--volumes-from", "owner:ro"], "cat /v/part/word; touch /own/x 2>/dev/null || echo kept")
@@ -129,7 +129,7 @@ fn limits_and_privileges() {
 }
 
 #[test]
-fn namespaces_of_others() {
+fn sharing_namespaces_with_other_containers() {
     served("hosting-namespaces", async |served| {
         let first = ["run", "-d", "--name", "first", "--hostname", "one", "-e", "MARK=first", "box:1", "sleep", "600"];
         served.fine(&first).await;
@@ -214,26 +214,26 @@ fn published_ports_and_what_inspect_says() {
     });
 }
 
-/// A file of a control group as the container's own, under version 1 or version 2.
+/// Reads a file of the container's own cgroup, under cgroup v1 or v2.
 fn group_file(first: &str, second: &str) -> String {
     format!("cat /sys/fs/cgroup/{first} 2>/dev/null || cat /sys/fs/cgroup/{second}")
 }
 
 #[test]
-fn control_groups() {
+fn cgroups() {
     served("hosting-groups", async |served| {
         let options = ["--cpuset-cpus", "0", "--cpu-shares", "512", "--cpu-period", "50000", "--cpu-quota", "20000"];
         let cpus = run(&served, &options, "grep Cpus_allowed_list /proc/self/status").await;
         assert_eq!(cpus.split_whitespace().last(), Some("0"), "{cpus}");
         let quota = run(&served, &options, &group_file("cpu/cpu.cfs_quota_us", "cpu.max")).await;
         assert!(quota.starts_with("20000"), "{quota}");
-        // A manager of services makes groups of its own, if it may.
+        // A service manager can create its own cgroups if permitted.
         let make = "cd /sys/fs/cgroup; test -d memory && cd memory; mkdir own 2>/dev/null && rmdir own && echo made";
         assert_eq!(run(&served, &["--security-opt", "writable-cgroups=true"], make).await, "made\n");
         assert_eq!(run(&served, &[], &format!("{make}; true")).await, "");
         let options = ["--memory", "32m", "--memory-swap", "48m", "--memory-reservation", "16m"];
         let soft = run(&served, &options, &group_file("memory/memory.soft_limit_in_bytes", "memory.low")).await;
-        // Some kernels discard a soft limit of version 1. The same write by hand shows that.
+        // Some kernels ignore the cgroup v1 soft limit. A manual write detects that.
         let by_hand = "f=/sys/fs/cgroup/memory/memory.soft_limit_in_bytes; \
             if test -e $f; then echo 16777216 >$f && cat $f; else echo 16777216; fi";
         assert_eq!(soft, run(&served, &["--security-opt", "writable-cgroups=true"], by_hand).await);
@@ -276,7 +276,7 @@ fn health_and_the_events_of_a_run() {
             }
         }
         let begun = ["create", "start", "health_status: unhealthy", "exec_create: touch /well"];
-        // What the command does is seen by a probe, which may be told before its start and its end are.
+        // A probe sees the command's effect, and may be reported before the command's start and exit events.
         for between in ["exec_start: touch /well", "exec_die", "health_status: healthy"] {
             let mut left = actions.iter();
             for one in begun.into_iter().chain([between, "die", "destroy"]) {

@@ -1,4 +1,4 @@
-//! Interactive containers by the Docker CLI and by requests as its like send them: run, attach, exec, terminals.
+//! Interactive containers, with the Docker CLI and equivalent raw requests: run, attach, exec and TTYs.
 
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is how a test fails, in its helpers too")]
 

@@ -1,4 +1,4 @@
-//! Requests as scripts and older tools write them, and the answers that they look for.
+//! Requests as scripts and older tools send them, and the responses they expect.
 
 use std::io::Read as _;
 
@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use super::hosting::run;
 use super::served::{Served, served};
 
-/// The answer to a request whose address is sent as it is.
+/// Sends a request with an unescaped URL and returns the response.
 async fn plainly(served: &Served, address: &str) -> String {
     let mut stream = tokio::net::UnixStream::connect(&served.socket).await.unwrap();
     let request = format!("GET {address} HTTP/1.1\r\nHost: docker\r\nConnection: close\r\n\r\n");
@@ -20,7 +20,7 @@ async fn plainly(served: &Served, address: &str) -> String {
 }
 
 #[test]
-fn requests_as_people_write_them() {
+fn handwritten_requests_are_accepted() {
     served("requests-forms", async |served| {
         let body =
             json!({"image": "box:1", "cmd": "true", "env": ["FOO", "BAR=1"], "hostConfig": {"memory": 67_108_864}});
@@ -34,7 +34,7 @@ fn requests_as_people_write_them() {
             assert!(document[part].as_object().unwrap()[member].is_null(), "{part}.{member}");
         }
 
-        // A network may come between the making of a container and its start.
+        // A network may be created between a container's creation and its start.
         served.fine(&["create", "--name", "two", "--network", "a b", "box:1", "true"]).await;
         let refused = served.docker(&["start", "two"]).await;
         assert!(refused.code == 1 && refused.error.contains("network a b not found"), "{refused:?}");
@@ -61,7 +61,7 @@ fn requests_as_people_write_them() {
 }
 
 #[test]
-fn a_terminal_that_the_start_does_not_know_of_speaks_in_frames() {
+fn tty_exec_started_without_tty_is_multiplexed() {
     served("requests-frames", async |served| {
         served.fine(&["run", "-d", "--name", "one", "box:1", "sleep", "600"]).await;
         let exec = json!({"AttachStdout": true, "Tty": true, "Cmd": ["echo", "hi"]});
@@ -79,7 +79,7 @@ fn a_terminal_that_the_start_does_not_know_of_speaks_in_frames() {
 }
 
 #[test]
-fn networks_as_their_options_ask_for_them() {
+fn networks_follow_their_options() {
     served("requests-networks", async |served| {
         served.fine(&["network", "create", "--ipv6", "--subnet", "fd00:78::/64", "six"]).await;
         let off = ["--network", "six", "--sysctl", "net.ipv6.conf.all.disable_ipv6=1"];
@@ -121,7 +121,7 @@ fn a_network_may_be_without_the_host_and_with_two_addresses() {
         let (_, document) = served.ask(Method::GET, "/containers/first/json", None).await;
         let network = &document["NetworkSettings"]["Networks"]["pair"];
         assert_eq!((&network["IPAddress"], &network["Gateway"]), (&json!("192.168.135.0"), &json!("")));
-        // Where there is a way out, its address is kept.
+        // If the network has a route out, the gateway address stays reserved.
         served.fine(&["network", "create", "--subnet", "192.168.136.0/29", "-o", without_host, "routed"]).await;
         let seen = run(&served, &["--network", "routed"], "ip -o -4 addr show eth0; ip route").await;
         assert!(
@@ -132,7 +132,7 @@ fn a_network_may_be_without_the_host_and_with_two_addresses() {
 }
 
 #[test]
-fn a_link_brings_names_and_variables() {
+fn link_provides_names_and_variables() {
     served("requests-links", async |served| {
         served
             .fine(&["run", "-d", "--name", "db1", "-e", "USER=me", "--expose", "3306", "box:1", "sleep", "600"])
@@ -167,26 +167,26 @@ fn a_link_brings_names_and_variables() {
 }
 
 #[test]
-fn files_are_where_and_whose_they_are_expected() {
+fn files_have_the_expected_location_and_owner() {
     served("requests-files", async |served| {
         assert_eq!(run(&served, &[], "readlink /etc/mtab").await, "/proc/mounts\n");
         served.fine(&["run", "--name", "one", "box:1", "true"]).await;
         assert_eq!(served.fine(&["diff", "one"]).await, "A /declared\n");
-        // Whose a file is in an archive it stays, where the container has no user of its own.
+        // A file keeps its owner from the archive if the container has no user set.
         let file = served.root.join("given");
         std::fs::write(&file, "x").unwrap();
         std::os::unix::fs::chown(&file, Some(1234), Some(2345)).unwrap();
         served.fine(&["run", "-d", "--name", "two", "box:1", "sleep", "600"]).await;
         served.fine(&["cp", "-a", file.to_str().unwrap(), "two:/tmp-given"]).await;
         assert_eq!(served.fine(&["exec", "two", "stat", "-c", "%u:%g", "/tmp-given"]).await, "1234:2345\n");
-        // What lies at the target comes into an empty part of a volume, too.
+        // An empty volume subpath is also populated from the target.
         run(&served, &["-v", "parts:/v"], "mkdir /v/part").await;
         let mount =
             json!({"Type": "volume", "Source": "parts", "Target": "/data", "VolumeOptions": {"Subpath": "part"}});
         let body = json!({"Image": "box:1", "Cmd": ["cat", "/data/seed"], "HostConfig": {"Mounts": [mount]}});
         assert_eq!(served.ask(Method::POST, "/containers/create?name=part", Some(body)).await.0, 201);
         assert_eq!(served.fine(&["start", "-a", "part"]).await, "from the image\n");
-        // A volume of its own is there before the first start.
+        // An anonymous volume exists before the first start.
         served.fine(&["create", "--name", "three", "-v", "/own", "box:1", "true"]).await;
         let (_, document) = served.ask(Method::GET, "/containers/three/json", None).await;
         let own = document["Mounts"].as_array().unwrap().iter().find(|mount| mount["Destination"] == "/own").unwrap();
@@ -202,7 +202,7 @@ fn files_are_where_and_whose_they_are_expected() {
 }
 
 #[test]
-fn images_are_saved_with_all_their_tags_and_imported_for_any_machine() {
+fn images_are_saved_with_all_tags_and_imported_for_any_platform() {
     served("requests-images", async |served| {
         served.fine(&["tag", "box:1", "many:latest"]).await;
         served.fine(&["tag", "box:1", "many:old"]).await;

@@ -21,7 +21,7 @@ fn docker_run_in_its_everyday_forms() {
         let refused = served.docker(&["run", "--rm", "box:1", "/not-executable"]).await;
         assert_eq!(refused.code, 126, "{refused:?}");
         assert!(refused.error.contains("permission denied"), "{refused:?}");
-        // The client tells by these words what to exit with.
+        // The client chooses its exit code based on this text.
         let device = served.docker(&["run", "--rm", "--device", "/dev/nosuch", "box:1", "true"]).await;
         assert_eq!(device.code, 127, "{device:?}");
         assert!(device.error.contains("custom device \"/dev/nosuch\": no such file or directory"), "{device:?}");

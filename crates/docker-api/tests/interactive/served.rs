@@ -1,4 +1,4 @@
-//! An engine whose image is busybox, its API on a socket, and the real Docker CLI, with pipes or with a terminal.
+//! An engine with a busybox image, its API on a socket, and the real Docker CLI, with pipes or a TTY.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -31,7 +31,7 @@ pub struct Served {
     pub root: PathBuf,
 }
 
-/// What a program did.
+/// The result of running a program.
 #[derive(Debug)]
 pub struct Outcome {
     pub code: i32,
@@ -39,7 +39,7 @@ pub struct Outcome {
     pub error: String,
 }
 
-/// The root file system of the image: busybox under all its names.
+/// The image's root file system: busybox with all its applets.
 fn archive() -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());
     let busybox = std::fs::read(stack_testenv::busybox()).unwrap();
@@ -70,7 +70,7 @@ fn archive() -> Vec<u8> {
 
 impl Served {
     async fn open(host: &Host) -> Self {
-        // The loopback of the namespace that the test has for itself.
+        // Bring up loopback in the test's own network namespace.
         let up = tokio::process::Command::new(stack_testenv::busybox())
             .args(["ip", "link", "set", "lo", "up"])
             .status()
@@ -107,7 +107,7 @@ impl Served {
         Self { engine, socket, root }
     }
 
-    /// A request with a JSON body, or none.
+    /// Sends a request with an optional JSON body.
     pub async fn send(&self, method: Method, path: &str, body: Option<Value>) -> Response<Incoming> {
         let stream = UnixStream::connect(&self.socket).await.unwrap();
         let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
@@ -119,7 +119,7 @@ impl Served {
         tokio::time::timeout(PATIENCE, sender.send_request(request)).await.unwrap().unwrap()
     }
 
-    /// The status and the document of an answer.
+    /// Sends a request and returns the response status and JSON body.
     pub async fn ask(&self, method: Method, path: &str, body: Option<Value>) -> (u16, Value) {
         let response = self.send(method, path, body).await;
         let status = response.status().as_u16();
@@ -127,7 +127,7 @@ impl Served {
         (status, if body.is_empty() { Value::Null } else { serde_json::from_slice(&body).unwrap() })
     }
 
-    /// A connection that is the client's own after the head of the answer, which is returned with it.
+    /// Hijacks a connection. Returns the response head and the stream.
     pub async fn hijack(&self, path: &str, body: &Value) -> (String, UnixStream) {
         use tokio::io::AsyncReadExt as _;
         let mut stream = UnixStream::connect(&self.socket).await.unwrap();
@@ -179,14 +179,14 @@ impl Served {
         self.docker_with(b"", arguments).await
     }
 
-    /// What the Docker CLI writes, when all goes well.
+    /// Runs the Docker CLI, which must succeed, and returns its output.
     pub async fn fine(&self, arguments: &[&str]) -> String {
         let outcome = self.docker(arguments).await;
         assert_eq!(outcome.code, 0, "docker {arguments:?}: {outcome:?}");
         outcome.output
     }
 
-    /// The Docker CLI at a terminal of so many lines and columns.
+    /// Runs the Docker CLI on a TTY with the given rows and columns.
     pub fn terminal(&self, arguments: &[&str], size: (u16, u16)) -> Terminal {
         Terminal::open(self.command(arguments), size)
     }
@@ -195,19 +195,19 @@ impl Served {
         for container in self.engine.list() {
             let options = RemoveOptions { force: true, volumes: true };
             if let Err(error) = self.engine.remove(&container.id, options).await {
-                // One that removes itself may be quicker.
+                // An auto-removed container may already be gone.
                 assert!(self.engine.inspect(&container.id).is_none(), "{error}");
             }
         }
     }
 }
 
-/// A program at a terminal.
+/// A program running on a TTY.
 pub struct Terminal {
     child: std::process::Child,
     controlling: File,
     heard: Receiver<Vec<u8>>,
-    /// All that it has shown.
+    /// All output so far.
     pub shown: String,
 }
 
@@ -219,16 +219,16 @@ impl Terminal {
         command.stdin(peer.try_clone().unwrap()).stdout(peer.try_clone().unwrap()).stderr(peer);
         let in_session = || {
             nix::unistd::setsid()?;
-            // SAFETY: the number of a descriptor that is open, and no pointer.
+            // SAFETY: takes an open file descriptor and no pointers.
             if unsafe { libc_ioctl_tiocsctty() } < 0 {
                 return Err(std::io::Error::last_os_error());
             }
             Ok(())
         };
-        // SAFETY: only system calls, no memory of this process is touched.
+        // SAFETY: the closure only makes system calls and touches no memory of this process.
         unsafe { std::os::unix::process::CommandExt::pre_exec(&mut command, in_session) };
         let child = command.spawn().unwrap();
-        // Its ends of the terminal, so that the end of it is seen here.
+        // Close our copies of the TTY's slave side, so that we see EOF when the program exits.
         drop(command);
         let controlling = File::from(pair.master);
         let mut reader = controlling.try_clone().unwrap();
@@ -244,20 +244,20 @@ impl Terminal {
         Self { child, controlling, heard, shown: String::new() }
     }
 
-    /// Types.
+    /// Types input.
     pub fn types(&mut self, text: &str) {
         self.controlling.write_all(text.as_bytes()).unwrap();
     }
 
-    /// Gives the terminal another size, as a window does.
+    /// Resizes the TTY, as a terminal window does.
     pub fn resize(&mut self, rows: u16, columns: u16) {
         let size = nix::pty::Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        // SAFETY: the structure lives for the call.
+        // SAFETY: the struct outlives the call.
         let result = unsafe { nix::libc::ioctl(self.controlling.as_raw_fd(), nix::libc::TIOCSWINSZ, &raw const size) };
         assert_eq!(result, 0);
     }
 
-    /// Waits until this is shown.
+    /// Waits until the output contains `text`.
     pub fn shows(&mut self, text: &str) {
         let deadline = Instant::now() + PATIENCE;
         while !self.shown.contains(text) {
@@ -270,7 +270,7 @@ impl Terminal {
         }
     }
 
-    /// Types again and again, until this is shown.
+    /// Repeats the input until the output contains `text`.
     pub fn asks_until(&mut self, typed: &str, text: &str) {
         let deadline = Instant::now() + PATIENCE;
         while !self.shown.contains(text) {
@@ -282,12 +282,12 @@ impl Terminal {
         }
     }
 
-    /// Waits for the end; the exit code.
+    /// Waits for the program to exit and returns its exit code.
     pub fn ends(&mut self) -> i32 {
         let deadline = Instant::now() + PATIENCE;
         loop {
             if let Some(status) = self.child.try_wait().unwrap() {
-                // What it wrote last may still be on its way; the terminal ends with its last user.
+                // Its last output may still be in flight. The TTY closes with its last user.
                 while let Ok(bytes) = self.heard.recv_timeout(std::time::Duration::from_secs(1)) {
                     self.shown.push_str(&String::from_utf8_lossy(&bytes));
                 }
@@ -308,13 +308,13 @@ impl Drop for Terminal {
     }
 }
 
-/// Makes standard input the controlling terminal of this session.
+/// Makes stdin the controlling terminal of this session.
 unsafe fn libc_ioctl_tiocsctty() -> i32 {
-    // SAFETY: the request takes a number.
+    // SAFETY: the request takes an integer.
     unsafe { nix::libc::ioctl(nix::libc::STDIN_FILENO, nix::libc::TIOCSCTTY, 0) }
 }
 
-/// Runs a test with an engine of its own, whose leftovers are looked for.
+/// Runs a test with its own engine, and checks for leaks afterwards.
 pub fn served<F, R>(name: &'static str, test: F)
 where
     F: FnOnce(Arc<Served>) -> R + Send + 'static,
@@ -327,7 +327,7 @@ where
     });
 }
 
-/// Waits for something that becomes true by itself.
+/// Waits until a condition holds.
 pub async fn until(what: &str, mut check: impl AsyncFnMut() -> bool) {
     let waiting = async {
         while !check().await {

@@ -1,4 +1,4 @@
-//! The Docker CLI at a terminal.
+//! The Docker CLI on a TTY.
 
 use super::served::{served, until};
 
@@ -21,7 +21,7 @@ fn a_shell_at_a_terminal() {
 }
 
 #[test]
-fn a_terminal_is_left_and_come_back_to() {
+fn detach_and_reattach_a_terminal() {
     served("interactive-detach", async |served| {
         let mut first = served.terminal(&["run", "-it", "--rm", "--name", "shell", "box:1"], (24, 80));
         first.shows("/ # ");
@@ -35,13 +35,13 @@ fn a_terminal_is_left_and_come_back_to() {
         second.types("echo still-$NUMBER\n");
         second.shows("still-42");
         second.types("\x01x");
-        // The CLI ends an attach so, also with dockerd.
+        // The CLI exits with 1 on detach, with dockerd too.
         assert_eq!(second.ends(), 1, "{}", second.shown);
         assert!(second.shown.contains("read escape sequence"), "{}", second.shown);
         let mut third = served.terminal(&["attach", "shell"], (24, 80));
         third.types("exit 7\n");
         assert_eq!(third.ends(), 7, "{}", third.shown);
-        // It was started with --rm by a client that has long gone.
+        // It was started with --rm by a client that has since disconnected.
         until("the container removes itself", async || served.engine.list().is_empty()).await;
     });
 }
@@ -51,7 +51,7 @@ fn a_command_at_a_terminal() {
     served("interactive-exec-tty", async |served| {
         served.fine(&["run", "-d", "--name", "web", "box:1", "sleep", "600"]).await;
         let mut shell = served.terminal(&["exec", "-it", "-e", "COLOUR=green", "-w", "/data", "web", "sh"], (31, 97));
-        // A CLI before 23 tells the size only once the command runs.
+        // CLIs before release 23 send the size only after the command has started.
         shell.asks_until("stty size\n", "31 97");
         shell.types("echo $COLOUR; pwd\n");
         shell.shows("green");
@@ -64,7 +64,7 @@ fn a_command_at_a_terminal() {
 }
 
 #[test]
-fn what_was_made_is_started_and_attached_to() {
+fn created_container_is_started_and_attached_to() {
     served("interactive-start", async |served| {
         served.fine(&["create", "-it", "--name", "shell", "box:1"]).await;
         for (round, code) in [("first", 3), ("second", 4)] {

@@ -1,6 +1,7 @@
-//! Pure. A service as clients ask for it, put into the specification of its stack.
+//! Pure. Applies a client's service spec to the specification of its stack.
 //!
-//! Only differences from the document of the present service are taken over. So what Swarm's documents cannot say stays as it is.
+//! Only fields that differ from the current service's document are applied, so settings that Swarm's documents cannot
+//! express are preserved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -28,7 +29,7 @@ use stack_docker_api::encode::text::identifier;
 
 type Outcome<T> = Result<T, Refused>;
 
-/// Runs if a field differs from that of the present service.
+/// Runs if a field differs from the current service.
 macro_rules! changed {
     ($old:expr, $new:expr, $field:ident => $action:expr) => {
         if $old.$field != $new.$field {
@@ -38,11 +39,11 @@ macro_rules! changed {
 }
 
 fn span(field: &str, nanoseconds: i64) -> Outcome<Milliseconds> {
-    let nanoseconds = u64::try_from(nanoseconds).map_err(|_| Refused::of(field, "a time cannot be negative"))?;
+    let nanoseconds = u64::try_from(nanoseconds).map_err(|_| Refused::of(field, "a duration cannot be negative"))?;
     Ok(Milliseconds(nanoseconds.div_ceil(1_000_000)))
 }
 
-/// Zero is nothing.
+/// Zero means unset.
 fn some_span(field: &str, nanoseconds: i64) -> Outcome<Option<Milliseconds>> {
     Ok(Some(span(field, nanoseconds)?).filter(|span| span.0 > 0))
 }
@@ -69,7 +70,7 @@ fn image(text: &str) -> Outcome<Image> {
     })
 }
 
-/// A service with an image and defaults.
+/// A service with only an image and default settings.
 fn blank(image: &str) -> Outcome<ServiceSpec> {
     let minimal = serde_json::json!({
         "container": {"image": {"reference": image}},
@@ -78,7 +79,7 @@ fn blank(image: &str) -> Outcome<ServiceSpec> {
     serde_json::from_value(minimal).map_err(|error| Refused::Invalid(error.to_string()))
 }
 
-/// Puts a service into its stack. Returns whether its tasks are to be replaced even if nothing else changes.
+/// Puts a service into its stack. Returns whether to force replacing its tasks even if nothing else changed.
 pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docker::ServiceSpec) -> Outcome<bool> {
     let key = ServiceKey { stack: stack.name.clone(), service: name.clone() };
     let present = state.services.get(&key).filter(|service| !service.removing);
@@ -91,7 +92,7 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
         return Err(Refused::Invalid("ContainerSpec: image reference must be provided".to_owned()));
     }
     let mut spec = match (present, stack.services.get(name).cloned()) {
-        // The stack still has the version that failed. The client has read the one that runs.
+        // The stack still has the failed version, but the client read the running one.
         (Some(present), Some(wanted)) if is_rolled_back(present, &wanted) => {
             restore_references(state, stack, &present.spec, &present.task_spec)?;
             (*present.spec).clone()
@@ -103,7 +104,7 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
     putting.container(&mut spec, &old.task_template.container_spec.clone().unwrap_or_default(), &container)?;
     putting.template(&mut spec, &key, &old.task_template, template)?;
     changed!(old, new, labels => {
-        // Marks are not shown, so they are not sent back.
+        // Marker labels are hidden, so clients do not send them back.
         let is_mark = |label: &String| label == OWN_NAME || label == ALONE;
         let image = &spec.container.image.reference;
         let is_derived = |label: &String, value: &String| label == NAMESPACE || (label == IMAGE && value == image);
@@ -112,7 +113,7 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
         spec.labels.extend(given.map(|(label, value)| (label.clone(), value.clone())));
     });
     changed!(old, new, mode => spec.mode = mode(&new.mode)?);
-    // Clients send the default of services for jobs, too.
+    // Clients send the service default even for jobs.
     if spec.mode.is_job() && spec.restart.condition == RestartCondition::Any {
         spec.restart.condition = RestartCondition::OnFailure;
     }
@@ -138,10 +139,10 @@ pub fn put(state: &State, stack: &mut StackSpec, name: &ServiceName, new: &docke
     Ok(old.task_template.force_update != template.force_update && present.is_some())
 }
 
-/// Leaves out networks, secrets and configs of others that no service of the stack uses any more.
+/// Drops external networks, secrets and configs that no service in the stack uses any more.
 pub fn forget_unused(stack: &mut StackSpec) {
     let services: Vec<&ServiceSpec> = stack.services.values().collect();
-    // A stack file has keys of its own; those that came this way have the full name.
+    // A stack file chooses its own keys. Entries added through this API use the full name as the key.
     let is_ours = |key: &String, name: &Option<String>| name.as_ref() == Some(key);
     let network = |key: &String| services.iter().any(|service| service.networks.contains_key(key));
     stack.networks.retain(|key, one| !one.external || !is_ours(key, &one.name) || network(key));
@@ -217,7 +218,7 @@ fn update(config: &docker::UpdateConfig) -> Outcome<UpdatePolicy> {
             }
         },
         monitor: some_span("Monitor", config.monitor)?.unwrap_or(usual.monitor),
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is from 0 to 1000")]
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "expected a value from 0 to 1000")]
         max_failure_ratio_permille: (ratio * 1000.0).round() as u32,
     })
 }
@@ -232,7 +233,7 @@ fn port(port: &docker::Port) -> Outcome<PublishedPort> {
             "tcp" => Protocol::Tcp,
             "udp" => Protocol::Udp,
             "sctp" => Protocol::Sctp,
-            other => return Err(Refused::of("Protocol", format_args!("`{other}` is not known"))),
+            other => return Err(Refused::of("Protocol", format_args!("unknown value `{other}`"))),
         },
         mode: match port.publish_mode.as_str() {
             "" | "ingress" => PublishMode::Ingress,
@@ -318,7 +319,7 @@ impl Putting<'_> {
             let of_stack = self.stack.networks.iter().find(|(key, network)| full(key, &network.name) == *name);
             let network = match of_stack {
                 Some((key, _)) => key.clone(),
-                // The network of services without one. It is not written down.
+                // The default network is implicit and not stored.
                 None if *name == format!("{}_default", self.stack.name)
                     && self.state.networks.get(name).is_some_and(|network| network.stack.is_some()) =>
                 {
@@ -380,7 +381,7 @@ impl Putting<'_> {
         changed!(old, new, dns_config => {
             let dns = new.dns_config.clone().unwrap_or_default();
             let address = |text: &String| {
-                text.parse::<IpAddr>().map_err(|_| Refused::of("DNSConfig", format_args!("`{text}` is no address")))
+                text.parse::<IpAddr>().map_err(|_| Refused::of("DNSConfig", format_args!("`{text}` is not an IP address")))
             };
             spec.dns = dns.nameservers.iter().map(address).collect::<Outcome<_>>()?;
             (spec.dns_search, spec.dns_options) = (dns.search, dns.options);
@@ -459,7 +460,7 @@ impl Putting<'_> {
                 subpath: mount.image_options.as_ref().and_then(|options| text(&options.subpath)),
             },
             other => {
-                let problem = format!("the type `{other}` is not known: expected `bind`, `volume`, `tmpfs` or `image`");
+                let problem = format!("unknown type `{other}`: expected `bind`, `volume`, `tmpfs` or `image`");
                 return Err(Refused::of("Mounts", problem));
             }
         };
@@ -499,7 +500,10 @@ impl Putting<'_> {
             let source = match present {
                 Some((key, _)) => key.clone(),
                 None if file.stack.is_some() => {
-                    let message = format!("{kind} {} belongs to another stack: create one for all stacks", file.name);
+                    let message = format!(
+                        "{kind} {} belongs to another stack: create one that is shared by all stacks",
+                        file.name
+                    );
                     return Err(Refused::Conflict(message));
                 }
                 None => {
@@ -517,7 +521,7 @@ impl Putting<'_> {
             let place = if target.name.is_empty() { &file.name } else { &target.name };
             let owner = |field: &str, text: &str| match text {
                 "" => Ok(0),
-                text => text.parse::<u32>().map_err(|_| Refused::of(field, format_args!("`{text}` is no number"))),
+                text => text.parse::<u32>().map_err(|_| Refused::of(field, format_args!("`{text}` is not a number"))),
             };
             references.push(FileReference {
                 source,
@@ -539,7 +543,7 @@ fn resources(spec: &mut ServiceSpec, resources: &docker::Resources) -> Outcome<(
     let (limits, kept) =
         (resources.limits.clone().unwrap_or_default(), resources.reservations.clone().unwrap_or_default());
     unsupported(!kept.generic_resources.is_empty(), "a generic resource")?;
-    unsupported(resources.swap_bytes.is_some() || resources.memory_swappiness.is_some(), "a limit of swap space")?;
+    unsupported(resources.swap_bytes.is_some() || resources.memory_swappiness.is_some(), "a swap limit")?;
     let millis =
         |field: &str, billionths: i64| -> Outcome<u64> { Ok(number::<u64>(field, billionths)?.div_ceil(1_000_000)) };
     let some = |value: u64| Some(value).filter(|value| *value > 0);
@@ -575,7 +579,7 @@ fn restart(spec: &mut ServiceSpec, old: &docker::RestartPolicy, new: &docker::Re
 
 fn privileges(spec: &mut ContainerSpec, old: &docker::Privileges, new: &docker::Privileges) -> Outcome<()> {
     use base64::Engine as _;
-    unsupported(new.credential_spec.is_some(), "a credential of Windows")?;
+    unsupported(new.credential_spec.is_some(), "a Windows credential spec")?;
     changed!(old, new, no_new_privileges => spec.no_new_privileges = new.no_new_privileges);
     changed!(old, new, selinux_context => {
         let context = new.selinux_context.clone().unwrap_or_default();
@@ -598,7 +602,7 @@ fn privileges(spec: &mut ContainerSpec, old: &docker::Privileges, new: &docker::
                 let profile = bytes.and_then(|bytes| String::from_utf8(bytes).ok());
                 SeccompProfile::Custom(profile.ok_or_else(|| Refused::of("Seccomp.Profile", "it is not base64"))?)
             }
-            other => return Err(Refused::of("Seccomp.Mode", format_args!("`{other}` is not known"))),
+            other => return Err(Refused::of("Seccomp.Mode", format_args!("unknown value `{other}`"))),
         };
     });
     changed!(old, new, app_armor => {
@@ -606,7 +610,7 @@ fn privileges(spec: &mut ContainerSpec, old: &docker::Privileges, new: &docker::
         spec.apparmor = match mode.as_str() {
             "" | "default" => AppArmorProfile::Default,
             "disabled" => AppArmorProfile::Unconfined,
-            other => return Err(Refused::of("AppArmor.Mode", format_args!("`{other}` is not known"))),
+            other => return Err(Refused::of("AppArmor.Mode", format_args!("unknown value `{other}`"))),
         };
     });
     Ok(())
@@ -623,7 +627,7 @@ fn healthcheck(check: &docker::Healthcheck) -> Outcome<Healthcheck> {
     })
 }
 
-/// `ADDRESS NAME…`, or `NAME:ADDRESS` of old clients.
+/// Parses `ADDRESS NAME…`, or `NAME:ADDRESS` from old clients.
 fn hosts(line: &str) -> Outcome<Vec<(String, String)>> {
     let found =
         line.split_once(char::is_whitespace).map(|(address, names)| (names, address)).or_else(|| line.split_once(':'));

@@ -1,8 +1,8 @@
-//! Pure. Values of a service that the cluster stores in a normal form, and that clients expect back as they sent them. Tools that
-//! compare would see a change at each run, and `--constraint-rm` matches by text.
+//! Pure. Service values that the cluster normalizes but that clients expect back exactly as sent. Otherwise tools that
+//! compare specs would see a change on every run, and `--constraint-rm`, which matches by string, would fail.
 //!
-//! They are kept in a hidden label, which controllers of earlier releases can store too. A value is shown only while its normal form
-//! is still the one in force.
+//! They are stored in a hidden label, which controllers of earlier releases can store too. A value is returned only
+//! while its normal form is still in effect.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use serde_json::Value;
 use super::describe;
 use super::types::{ServiceSpec, Words};
 
-/// A JSON object: the values by their JSON pointers.
+/// Holds a JSON object of values keyed by JSON pointer.
 pub const LABEL: &str = "stack.docker.as-sent";
 
-/// What the cluster makes of the value at a pointer. Null: it is left out. `None`: it has no other form.
+/// The normal form of the value at a pointer. Null if it is omitted, `None` if it is not normalized.
 fn normal_form(pointer: &str, sent: &Value) -> Option<Value> {
     Some(match pointer.split('/').skip(1).collect::<Vec<_>>().as_slice() {
-        // A counter of the client. Only its changes have an effect.
+        // A client-side counter. Only changes to it have an effect.
         ["TaskTemplate", "ForceUpdate"] => 0.into(),
         [_, "RestartPolicy", "Window"] if *sent == 0 => Value::Null,
         [.., "Delay" | "Monitor" | "Window" | "StopGracePeriod" | "NanoCPUs"]
@@ -50,7 +50,7 @@ fn collect(pointer: &str, value: Value, found: &mut serde_json::Map<String, Valu
     }
 }
 
-/// Notes them in the labels of the stored service.
+/// Records the original values in the labels of the stored service.
 pub fn record(sent: &ServiceSpec, labels: &mut Words) {
     let mut found = serde_json::Map::new();
     collect("", serde_json::to_value(sent).unwrap_or_default(), &mut found);
@@ -60,7 +60,7 @@ pub fn record(sent: &ServiceSpec, labels: &mut Words) {
     }
 }
 
-/// The document with the noted values; `None`: there are none.
+/// The document with the recorded values restored. `None` if there are none.
 pub fn restore(normal: &ServiceSpec, labels: &Words) -> Option<ServiceSpec> {
     let noted: BTreeMap<String, Value> = serde_json::from_str(labels.get(LABEL)?).ok()?;
     let mut document = serde_json::to_value(normal).ok()?;

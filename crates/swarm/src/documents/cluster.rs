@@ -10,38 +10,39 @@ use crate::Membership;
 use stack_docker_api::decode::json::member;
 use stack_docker_api::encode::text::milliseconds;
 
-/// The authority of the cluster.
+/// The cluster's CA.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct TlsInfo {
     trust_root: String,
 }
 
-/// The authority that all members trust.
+/// The CA that all members trust.
 pub fn tls(state: &State) -> TlsInfo {
     TlsInfo { trust_root: state.identity.as_ref().map(|identity| identity.ca_certificate.clone()).unwrap_or_default() }
 }
 
-/// Certificates of nodes are valid for 90 days.
+/// Node certificates are valid for 90 days.
 const CERTIFICATE: Milliseconds = Milliseconds::from_seconds(90 * 24 * 60 * 60);
 
 fn created(state: &State) -> Timestamp {
     state.nodes.values().map(|node| node.joined_at).min().unwrap_or_default()
 }
 
-/// Whether two states are of one cluster. A host can leave its cluster and join another, whose revisions start anew.
+/// Whether two states belong to the same cluster. A host can leave its cluster and join another, whose revisions start
+/// over.
 pub fn is_same(one: &State, other: &State) -> bool {
     one.identity.as_ref().map(|one| &one.cluster_id) == other.identity.as_ref().map(|other| &other.cluster_id)
 }
 
-/// The document of the cluster. Its tokens are asked for.
+/// The cluster's document. Its tokens are requested separately.
 pub fn document(state: &State) -> Value {
     let id = state.identity.as_ref().map(|identity| identity.cluster_id.as_str()).unwrap_or_default();
     let time = milliseconds(created(state).0);
     let addresses = stack_planner::networks::address_pools(state);
     json!({
         "ID": id,
-        // Its settings are those of the daemons: clients change nothing here.
+        // The version is constant, because these settings belong to the daemons and clients cannot change them.
         "Version": {"Index": 1},
         "CreatedAt": time,
         "UpdatedAt": time,
@@ -63,7 +64,7 @@ pub fn document(state: &State) -> Value {
     })
 }
 
-/// The first setting of a client's `Spec` that the cluster does not have. Zero values ask for nothing.
+/// The first setting in a client's `Spec` that differs from the cluster's. Zero values are ignored.
 pub fn other_setting(wanted: &Value, present: &Value) -> Option<String> {
     match wanted {
         Value::Object(members) => members.iter().find_map(|(name, value)| {
@@ -75,7 +76,7 @@ pub fn other_setting(wanted: &Value, present: &Value) -> Option<String> {
     }
 }
 
-/// What `/info` says on a controller.
+/// The Swarm section of `/info` on a controller.
 pub fn info(state: &State, own: NodeId) -> Value {
     let managers = state.controllers.keys().filter_map(|id| state.nodes.get(id));
     let remote: Vec<Value> =
@@ -93,7 +94,7 @@ pub fn info(state: &State, own: NodeId) -> Value {
     })
 }
 
-/// What `/info` says on a worker, and on a controller that does not know the state.
+/// The Swarm section of `/info` on a worker, or on a controller without state.
 pub fn member_info(member: &Membership, error: &str) -> Value {
     let remote: Vec<Value> =
         member.controllers.iter().map(|address| json!({"NodeID": "", "Addr": address.to_string()})).collect();

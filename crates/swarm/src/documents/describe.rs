@@ -1,4 +1,4 @@
-//! Pure. Specifications of the cluster as documents of Swarm.
+//! Pure. Converts cluster specifications to Swarm documents.
 
 use std::collections::BTreeMap;
 
@@ -16,10 +16,10 @@ use super::types as docker;
 use stack_docker_api::encode::network::between_id;
 use stack_docker_api::encode::text::{identifier, signed};
 
-/// Where the files of secrets are, unless said otherwise.
+/// The default directory for secret files.
 pub const SECRETS: &str = "/run/secrets/";
 
-/// In nanoseconds.
+/// Converts a duration to nanoseconds.
 pub fn nanoseconds(span: Milliseconds) -> i64 {
     signed(span.0.saturating_mul(1_000_000))
 }
@@ -35,7 +35,7 @@ pub fn image(image: &Image) -> String {
     }
 }
 
-/// The labels of a service, with those of its stack.
+/// The labels of a service, including its stack labels.
 pub fn labels(key: &ServiceKey, spec: &ServiceSpec) -> BTreeMap<String, String> {
     let mut labels = spec.labels.clone();
     labels.remove(OWN_NAME);
@@ -47,7 +47,7 @@ pub fn labels(key: &ServiceKey, spec: &ServiceSpec) -> BTreeMap<String, String> 
     labels
 }
 
-/// What a service is to be.
+/// The desired state of a service.
 pub fn service(key: &ServiceKey, spec: &ServiceSpec, task_spec: &TaskSpec) -> docker::ServiceSpec {
     let alone = spec.labels.contains_key(ALONE);
     let mut task_template = task(task_spec, key, alone);
@@ -61,7 +61,7 @@ pub fn service(key: &ServiceKey, spec: &ServiceSpec, task_spec: &TaskSpec) -> do
         ServiceMode::Global => docker::Mode { global: Some(docker::Nothing {}), ..docker::Mode::default() },
         ServiceMode::ReplicatedJob { total_completions, max_concurrent } => docker::Mode {
             replicated_job: Some(docker::ReplicatedJob {
-                // Swarm has no number for all of them.
+                // Swarm has no value for "unlimited".
                 max_concurrent: Some(if max_concurrent == 0 { total_completions } else { max_concurrent }.into()),
                 total_completions: Some(total_completions.into()),
             }),
@@ -82,7 +82,7 @@ pub fn service(key: &ServiceKey, spec: &ServiceSpec, task_spec: &TaskSpec) -> do
     as_sent::restore(&normal, &spec.labels).unwrap_or(normal)
 }
 
-/// How the name of a service is resolved, and its published ports.
+/// The service's endpoint mode and published ports.
 pub fn endpoint(spec: &ServiceSpec) -> docker::EndpointSpec {
     let mode = match spec.endpoint_mode {
         EndpointMode::Vip => "vip",
@@ -143,7 +143,7 @@ pub fn placement(placement: &Placement) -> docker::Placement {
     }
 }
 
-/// Swarm's form of a condition on a node.
+/// Formats a node constraint in Swarm's syntax.
 pub fn constraint(constraint: &Constraint) -> String {
     let sign = if constraint.equal { "==" } else { "!=" };
     let value = match (constraint.attribute.as_str(), constraint.value.as_str()) {
@@ -153,10 +153,10 @@ pub fn constraint(constraint: &Constraint) -> String {
     format!("{}{sign}{value}", constraint.attribute)
 }
 
-/// What a task runs. `alone`: its service has no stack, for clients.
+/// The task template. `alone` means that clients see the service as having no stack.
 pub fn task(spec: &TaskSpec, key: &ServiceKey, alone: bool) -> docker::TaskSpec {
     let networks = spec.networks.iter().map(|(name, attachment)| {
-        // Its own name there is no alias.
+        // The service's own name is not an alias.
         let own = |alias: &&String| ***alias != *key.service.as_str();
         docker::NetworkAttachment {
             target: between_id(name),
@@ -182,7 +182,7 @@ pub fn task(spec: &TaskSpec, key: &ServiceKey, alone: bool) -> docker::TaskSpec 
     }
 }
 
-/// A network that every host has.
+/// A predefined network that exists on every host.
 fn network_of_host(name: &str) -> docker::NetworkAttachment {
     docker::NetworkAttachment { target: identifier("network", name), ..docker::NetworkAttachment::default() }
 }

@@ -1,4 +1,4 @@
-//! Pure. Secrets and configs, those of stacks among them.
+//! Pure. Secrets and configs, including those that belong to stacks.
 
 use std::collections::BTreeMap;
 
@@ -17,30 +17,28 @@ use stack_docker_api::encode::text::milliseconds;
 /// A secret or config of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct File {
-    /// For clients.
     pub id: String,
     /// Unique among those of its kind.
     pub name: String,
-    /// The stack that it belongs to. None: it was created by hand.
+    /// The owning stack. `None` if it was created manually.
     pub stack: Option<StackName>,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Placeholders in it are filled in for each task.
+    /// Whether it is a template that is rendered for each task.
     pub template: bool,
-    /// The last change of its labels.
+    /// The version of its last label change.
     pub stamp: Stamp,
     content: ContentId,
     created_at: Timestamp,
 }
 
 impl File {
-    /// What it holds.
+    /// Its data.
     pub fn content<'a>(&self, state: &'a State) -> Option<&'a [u8]> {
         state.contents.get(&self.content).map(|content| content.0.as_slice())
     }
 }
 
-/// All of one kind.
+/// All secrets, or all configs.
 pub fn all(state: &State, kind: FileKind) -> Vec<File> {
     let by_hand = state.files(kind).iter().map(|(name, file)| File {
         id: file_id(kind, name, &file.content),
@@ -74,7 +72,7 @@ pub fn all(state: &State, kind: FileKind) -> Vec<File> {
     by_hand.chain(of_stacks).collect()
 }
 
-/// One by its id, its name or the beginning of its id.
+/// Finds one by id, name or id prefix.
 pub fn find(state: &State, kind: FileKind, text: &str) -> Result<File, Refused> {
     let mut files = all(state, kind);
     if let Some(at) = files.iter().position(|file| file.id == text || file.name == text) {
@@ -111,7 +109,7 @@ struct Spec {
     templating: Option<Driver>,
 }
 
-/// Its document. Nobody is shown what a secret holds.
+/// Builds the document. A secret's data is never included.
 pub fn document(state: &State, kind: FileKind, file: File) -> Document {
     let content = file.content(state).filter(|_| kind == FileKind::Config);
     Document {
@@ -128,7 +126,7 @@ pub fn document(state: &State, kind: FileKind, file: File) -> Document {
     }
 }
 
-/// The documents of those that filters ask for.
+/// The documents that match the filters.
 pub fn list(state: &State, kind: FileKind, filters: &Filters) -> Result<Vec<Document>, DecodeError> {
     super::know(filters, &["id", "name", "names", "label"])?;
     let meant = |file: &File| {

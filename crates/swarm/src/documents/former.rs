@@ -1,4 +1,4 @@
-//! Pure. The former specification of a service, and the return to it.
+//! Pure. A service's previous specification, and rolling back to it.
 
 use stack_model::spec::{NetworkSpec, ServiceSpec};
 use stack_model::{ServiceKey, SharedFile, StackSpec, TaskSpec};
@@ -14,15 +14,16 @@ pub fn former(service: &Service) -> Option<(&ServiceSpec, &TaskSpec)> {
     }
 }
 
-/// Whether a failed update returned the service to another specification than its stack has.
+/// Whether a failed update rolled the service back to a specification that differs from its stack's.
 pub fn is_rolled_back(service: &Service, wanted: &ServiceSpec) -> bool {
     let state = service.update.as_ref().map(|update| &update.state);
-    // A restart forgets the update. Ports always differ where the cluster drew their numbers.
+    // A restart clears the update state, so also compare the specs. Ignore ports, which differ if the cluster allocated
+    // them.
     matches!(state, Some(UpdateState::RollingBack { .. } | UpdateState::RolledBack { .. }))
         || *service.spec != ServiceSpec { ports: service.spec.ports.clone(), ..wanted.clone() }
 }
 
-/// Puts the former specification of a service into its stack.
+/// Puts a service's previous specification into its stack.
 pub fn roll_back(state: &State, stack: &mut StackSpec, key: &ServiceKey) -> Result<(), Refused> {
     let none = || Refused::Invalid(format!("service {key} does not have a previous spec"));
     let (spec, task_spec) = state.services.get(key).and_then(former).ok_or_else(none)?;
@@ -31,14 +32,14 @@ pub fn roll_back(state: &State, stack: &mut StackSpec, key: &ServiceKey) -> Resu
     Ok(())
 }
 
-/// Names the networks, secrets and configs again that a former specification uses and the stack has dropped.
+/// Restores the networks, secrets and configs that a previous specification uses but the stack has dropped.
 pub fn restore_references(
     state: &State,
     stack: &mut StackSpec,
     spec: &ServiceSpec,
     task: &TaskSpec,
 ) -> Result<(), Refused> {
-    // Those of Docker's clients have their full name as their key.
+    // Entries added by Docker clients use their full name as the key.
     for name in spec.networks.keys().filter(|key| task.networks.contains_key(*key)) {
         let external = || NetworkSpec { name: Some(name.clone()), external: true, ..NetworkSpec::default() };
         stack.networks.entry(name.clone()).or_insert_with(external);

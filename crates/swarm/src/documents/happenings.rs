@@ -1,4 +1,4 @@
-//! Pure. What happens in the cluster, as events of the scope `swarm`.
+//! Pure. Converts cluster changes to events in the `swarm` scope.
 
 use std::collections::HashMap;
 
@@ -18,13 +18,13 @@ const fn action(action: Action) -> Option<&'static str> {
     match action {
         Action::Created => Some("create"),
         Action::Updated | Action::Stopped | Action::Started => Some("update"),
-        // For clients it is gone, though its tasks end.
+        // Clients see it as removed while its tasks are still stopping.
         Action::Removing => Some("remove"),
         Action::Removed => None,
     }
 }
 
-/// The changes that Swarm's events name.
+/// The changed attributes that Swarm's events report.
 fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<(&'static str, String)> {
     let mut found = Vec::new();
     if let Some((old, new)) = old.mode.slots().zip(new.mode.slots()).filter(|(old, new)| old != new) {
@@ -37,7 +37,7 @@ fn differences(old: &ServiceSpec, new: &ServiceSpec) -> Vec<(&'static str, Strin
     found
 }
 
-/// What happened between two states. Tasks have no events: their containers have them on their hosts.
+/// The events between two states. Tasks have no events; their containers emit them on their hosts.
 pub fn messages(before: &State, after: &State) -> Vec<Message> {
     let one = |event: stack_model::event::Event| {
         let tell = |typ, action: &str, id: String, attributes: Vec<(&str, String)>| {
@@ -54,7 +54,7 @@ pub fn messages(before: &State, after: &State) -> Vec<Message> {
             let present = after.files(kind).get(name).or_else(|| before.files(kind).get(name));
             present.map(|file| super::names::file_id(kind, name, &file.content)).unwrap_or_default()
         };
-        // Objects without tasks vanish at once.
+        // Objects without tasks are removed immediately.
         let at_once = |one: Action| action(one).or_else(|| (one == Action::Removed).then_some("remove"));
         match &event.kind {
             EventKind::Service { service: key, action: one } => {

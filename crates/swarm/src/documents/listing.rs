@@ -1,4 +1,4 @@
-//! Pure. A listing of services or tasks as JSON. The next one writes only the parts of services that changed.
+//! Pure. A JSON listing of services or tasks. Each new listing re-serializes only the services that changed.
 
 use std::collections::{BTreeSet, HashMap};
 use std::ops::Range;
@@ -14,14 +14,14 @@ use super::cluster::is_same;
 
 pub struct Listing {
     state: Arc<State>,
-    /// An array.
+    /// A JSON array.
     pub body: Bytes,
-    /// The documents of each service in `body`, with commas between them.
+    /// The range in `body` of each service's comma-separated documents.
     parts: HashMap<ServiceKey, Range<usize>>,
 }
 
 impl Listing {
-    /// `former` was made by the same `documents`.
+    /// `former` must have been built with the same `documents`.
     pub fn new<'a, T: Serialize>(
         state: &'a Arc<State>,
         former: Option<&Self>,
@@ -53,7 +53,7 @@ impl Listing {
         Ok(Self { state: Arc::clone(state), body: body.into(), parts })
     }
 
-    /// Whether it shows this state.
+    /// Whether the listing was built from this state.
     pub fn is_of(&self, state: &State) -> bool {
         self.state.revision == state.revision && is_same(&self.state, state)
     }

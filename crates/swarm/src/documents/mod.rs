@@ -1,4 +1,4 @@
-//! Pure. The cluster as Docker Swarm's API shows it, and what that API asks of it.
+//! Pure. Translates between the cluster and Docker's Swarm API.
 
 pub mod accept;
 mod as_sent;
@@ -22,15 +22,15 @@ use serde::Serialize;
 
 use stack_docker_api::decode::{DecodeError, Filters};
 
-/// The version of an object. A change names the one that it is based on.
+/// The version of an object. A change must specify the version it is based on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Version {
-    /// Grows with each change.
+    /// Increases with each change.
     pub index: u64,
 }
 
-/// Refuses filters that there are not.
+/// Rejects unknown filters.
 fn know(filters: &Filters, known: &[&str]) -> Result<(), DecodeError> {
     match filters.names().find(|name| !known.contains(name)) {
         Some(name) => Err(DecodeError::Filter { name: name.to_owned() }),
@@ -38,7 +38,7 @@ fn know(filters: &Filters, known: &[&str]) -> Result<(), DecodeError> {
     }
 }
 
-/// Refuses values that a filter does not have.
+/// Rejects unknown values of a filter.
 fn know_values(filters: &Filters, name: &'static str, known: &[&str]) -> Result<(), DecodeError> {
     match filters.values(name).iter().find(|value| !known.contains(&value.as_str())) {
         Some(value) => Err(DecodeError::FilterValue { name, value: value.chars().take(80).collect() }),
@@ -46,12 +46,12 @@ fn know_values(filters: &Filters, name: &'static str, known: &[&str]) -> Result<
     }
 }
 
-/// Whether a text is one of the values of a filter, if there are any.
+/// Whether a string equals one of a filter's values. True if there are none.
 fn is_among(values: &[String], text: &str) -> bool {
     values.is_empty() || values.iter().any(|value| value == text)
 }
 
-/// Whether a text begins like one of the values of a filter, if there are any.
+/// Whether a string starts with one of a filter's values. True if there are none.
 fn is_meant(values: &[String], text: &str) -> bool {
     values.is_empty() || values.iter().any(|value| text.starts_with(value.as_str()))
 }

@@ -1,4 +1,4 @@
-//! Pure. Ids and names of the cluster's objects, as Docker's clients know them.
+//! Pure. The ids and names of cluster objects as Docker's clients see them.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,31 @@ use sha2::{Digest as _, Sha256};
 pub use stack_model::swarm::{NAMESPACE, OWN_NAME, service_name};
 use stack_model::{ContentId, FileKind, ServiceKey, ServiceName, StackName, TaskId};
 
-/// The image as the stack file has it.
+/// The label for the image as written in the stack file.
 pub const IMAGE: &str = "com.docker.stack.image";
-/// A service without a stack, for clients: it has one of its own. Kept among its labels, and not shown.
+/// Hidden label for a service that clients see as having no stack. Internally it has its own.
 pub const ALONE: &str = "stack.docker.alone";
-/// A secret or config that is a template. Kept among its labels, and not shown.
+/// Hidden label for a secret or config that is a template.
 pub const TEMPLATE: &str = "stack.docker.template";
 
-/// An id of Swarm's form, always the same for these words.
+/// Derives a deterministic Swarm-style id from these strings.
 fn id(words: &[&str]) -> String {
     let digest: [u8; 32] = Sha256::digest(words.join("\0")).into();
     let half = digest.first_chunk::<16>().copied().unwrap_or_default();
     TaskId::from_bits(u128::from_be_bytes(half)).to_string()
 }
 
-/// The id of a secret or config. Another content has another.
+/// The id of a secret or config. It changes with the content.
 pub fn file_id(kind: FileKind, name: &str, content: &ContentId) -> String {
     id(&[kind.as_str(), name, content.as_str()])
 }
 
-/// The id of a task that no node can take.
+/// The id of a task that cannot be scheduled.
 pub fn waiting_id(service: &str, number: u32) -> String {
     id(&["waiting", service, &number.to_string()])
 }
 
-/// Whether a service has this name. Allocates nothing: it is asked of every service.
+/// Whether a service has this name. Does not allocate, because it is called for every service.
 pub fn is_named(key: &ServiceKey, labels: &BTreeMap<String, String>, name: &str) -> bool {
     match labels.get(OWN_NAME) {
         Some(own) => own == name,
@@ -40,16 +40,16 @@ pub fn is_named(key: &ServiceKey, labels: &BTreeMap<String, String>, name: &str)
     }
 }
 
-/// The place of a new service.
+/// Where a new service goes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Place {
-    /// Its stack, and its name there.
+    /// Its stack and its name within that stack.
     pub key: ServiceKey,
-    /// The labels that remember its name for clients.
+    /// The labels that preserve its name for clients.
     pub marks: BTreeMap<String, String>,
 }
 
-/// Finds the place of a service with this name, in the stack that its label names. None: the name cannot be one.
+/// Places a service with this name in the stack that its label specifies. `None` if the name is invalid.
 pub fn place(name: &str, namespace: Option<&str>, taken: impl Fn(&StackName) -> bool) -> Option<Place> {
     let mark = BTreeMap::from([(OWN_NAME.to_owned(), name.to_owned())]);
     if let Some(namespace) = namespace {
@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_service_has_its_place() {
+    fn new_service_is_placed_in_its_stack() {
         let place = |name: &str, namespace: Option<&str>| {
             let found = place(name, namespace, |stack| stack.as_str() == "taken");
             found.map(|place| (place.key.to_string(), place.marks.len()))
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_have_swarm_s_form() {
+    fn ids_have_swarms_format() {
         let one = waiting_id("a", 1);
         assert!(one.len() == 25 && one.parse::<TaskId>().is_ok());
         assert_ne!(one, waiting_id("a", 2));

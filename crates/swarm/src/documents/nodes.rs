@@ -27,14 +27,13 @@ pub struct Document {
     manager_status: Option<ManagerStatus>,
 }
 
-/// What the user says of a node.
+/// The user-editable settings of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "PascalCase")]
 pub struct Spec {
-    /// For people.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name: String,
-    /// For constraints.
+    /// Used in constraints.
     pub labels: BTreeMap<String, String>,
     /// `manager` or `worker`.
     pub role: String,
@@ -102,7 +101,7 @@ struct ManagerStatus {
     addr: String,
 }
 
-/// A node by its id, its name or the beginning of its id; `self` is the asked one.
+/// Finds a node by id, name or id prefix. `self` is the node serving the request.
 pub fn find<'a>(state: &'a State, text: &str, own: NodeId) -> Result<&'a Node, Refused> {
     let missing = || Refused::NotFound { kind: "node", name: text.to_owned() };
     if text == "self" {
@@ -120,7 +119,7 @@ pub fn find<'a>(state: &'a State, text: &str, own: NodeId) -> Result<&'a Node, R
     }
 }
 
-/// What the user says of it.
+/// The user-editable settings of a node.
 pub fn spec(node: &Node) -> Spec {
     Spec {
         name: String::new(),
@@ -137,7 +136,6 @@ const fn role(node: &Node) -> &'static str {
     }
 }
 
-/// Its document.
 pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document {
     let is_ready = node.readiness == Readiness::Ready;
     let description = &node.description;
@@ -149,7 +147,7 @@ pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document 
         updated_at: milliseconds(node.readiness_since.max(node.stamp.time).0),
         spec: spec(node),
         description: Description {
-            // People know it by this name, which is unique.
+            // Use the node's unique name, which is how users know it.
             hostname: node.name.clone(),
             platform: Platform {
                 architecture: match description.architecture.as_str() {
@@ -190,7 +188,7 @@ pub fn document(state: &State, node: &Node, leader: Option<NodeId>) -> Document 
     }
 }
 
-/// The documents of those that filters ask for.
+/// The documents that match the filters.
 pub fn list(state: &State, filters: &Filters, leader: Option<NodeId>) -> Result<Vec<Document>, DecodeError> {
     super::know(filters, &["id", "name", "label", "node.label", "role", "membership"])?;
     super::know_values(filters, "role", &["manager", "worker"])?;

@@ -1,4 +1,4 @@
-//! A cluster for tests: planned by the real planner, with tasks that run.
+//! A test cluster, planned by the real planner, with running tasks.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub fn node(number: u32) -> NodeId {
     NodeId::from_bits(u128::from(number) + 1)
 }
 
-/// A cluster with these stacks, of which all tasks run.
+/// A cluster with these stacks and all their tasks running.
 pub fn cluster(nodes: u32, stacks: Vec<StackSpec>, contents: &Contents) -> State {
     let mut state = State::default();
     let secret = |text: &str| Secret(text.to_owned());
@@ -95,12 +95,12 @@ pub fn cluster(nodes: u32, stacks: Vec<StackSpec>, contents: &Contents) -> State
     }
 }
 
-/// The name of a content.
+/// A sample content id.
 pub fn content() -> ContentId {
     ContentId::of_bytes([7; 32])
 }
 
-/// A stack whose service uses much of what a service can have.
+/// A stack whose service uses most of the available settings.
 pub fn rich() -> StackSpec {
     serde_json::from_value(json!({
         "name": "shop",

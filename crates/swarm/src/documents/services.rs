@@ -24,7 +24,7 @@ pub struct Document {
     version: Version,
     created_at: String,
     updated_at: String,
-    /// What it is to be.
+    /// The desired state of a service.
     pub spec: ServiceSpec,
     #[serde(skip_serializing_if = "Option::is_none")]
     previous_spec: Option<ServiceSpec>,
@@ -81,23 +81,23 @@ struct Status {
     completed_tasks: u32,
 }
 
-/// The number that a change of a service must name.
+/// The version that a change to the service must specify.
 pub fn version(service: &Service) -> u64 {
     service.record.as_ref().map_or(service.version, |record| record.stamp.revision)
 }
 
-/// Its creation and its last change. Those of its stack stand in where an earlier release recorded none.
+/// The creation and update times. Falls back to the stack's if an earlier release recorded none.
 pub fn times(state: &State, key: &ServiceKey, service: &Service) -> (Timestamp, Timestamp) {
     let own = service.record.as_ref().map(|record| (record.created_at, record.stamp.time));
     own.or_else(|| state.stacks.get(&key.stack).map(|stack| (stack.created_at, stack.updated_at))).unwrap_or_default()
 }
 
-/// A service by its name. One whose tasks end after its removal is gone for clients.
+/// Finds a service by name. A removed service is hidden from clients even while its tasks are stopping.
 pub fn named<'a>(state: &'a State, name: &str) -> Option<(&'a ServiceKey, &'a Service)> {
     state.services.iter().find(|(key, service)| !service.removing && is_named(key, &service.spec.labels, name))
 }
 
-/// A service by its id, its name or the beginning of its id.
+/// Finds a service by id, name or id prefix.
 pub fn find<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Service), Refused> {
     let mut by_id = state.services_by_id(text).filter(|(_, service)| !text.is_empty() && !service.removing);
     let (first, others) = (by_id.next(), by_id.count());
@@ -111,7 +111,7 @@ pub fn find<'a>(state: &'a State, text: &str) -> Result<(&'a ServiceKey, &'a Ser
     }
 }
 
-/// Its address with the length of the subnet, as Swarm writes it.
+/// The addresses with their prefix length, in Swarm's format.
 pub fn with_length(network: &stack_planner::Network, number: u32) -> Vec<String> {
     let addresses = network.addresses(number);
     let length = |address: &std::net::IpAddr| network.subnets.iter().find(|subnet| subnet.contains(address));
@@ -128,7 +128,7 @@ fn virtual_addresses(state: &State, key: &ServiceKey, spec: &TaskSpec) -> Vec<Vi
     spec.networks.keys().filter_map(address).collect()
 }
 
-/// Swarm's word for the state of the last update, and its message.
+/// Swarm's name for the state of the last update, and its message.
 pub fn update_state(service: &Service) -> Option<(&'static str, &str)> {
     Some(match service.update.as_ref().map(|update| &update.state) {
         None => service.record.as_ref()?.rollout.map(|_| ("completed", "update completed"))?,
@@ -140,7 +140,7 @@ pub fn update_state(service: &Service) -> Option<(&'static str, &str)> {
 }
 
 fn update(service: &Service) -> Option<UpdateStatus> {
-    // A client that waits for a job would take a completed update for its end.
+    // A client waiting for a job would mistake a completed update for the job's completion.
     let (state, message) = update_state(service).filter(|_| !service.spec.mode.is_job())?;
     let (started, completed) = service.record.as_ref().and_then(|record| record.rollout).unzip();
     let started = service.update.as_ref().map(|update| update.started_at).or(started)?;
@@ -148,7 +148,6 @@ fn update(service: &Service) -> Option<UpdateStatus> {
     Some(UpdateStatus { state, started_at: milliseconds(started.0), completed_at, message: message.to_owned() })
 }
 
-/// Its document.
 pub fn document(state: &State, key: &ServiceKey, service: &Service, with_status: bool) -> Document {
     let (created_at, updated_at) = times(state, key, service);
     let endpoint = describe::endpoint(&service.spec);
@@ -181,7 +180,7 @@ pub fn document(state: &State, key: &ServiceKey, service: &Service, with_status:
     }
 }
 
-/// Makes the document of a service if filters ask for it.
+/// Returns a function that builds a service's document if it matches the filters.
 pub fn lister(
     state: &State,
     filters: &Filters,
@@ -201,7 +200,7 @@ pub fn lister(
     })
 }
 
-/// Whether a service has the labels that filters ask for.
+/// Whether a service matches the label filters.
 pub fn has_labels(filters: &Filters, key: &ServiceKey, service: &Service) -> bool {
     filters.values("label").is_empty() || {
         let labels = describe::labels(key, &service.spec);

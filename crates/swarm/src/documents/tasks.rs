@@ -22,7 +22,6 @@ use stack_docker_api::encode::text::milliseconds;
 #[derive(Debug, Clone, Serialize)]
 #[serde(rename_all = "PascalCase")]
 pub struct Document {
-    /// For clients.
     #[serde(rename = "ID")]
     pub id: String,
     version: Version,
@@ -80,7 +79,7 @@ struct Attachment {
     addresses: Vec<String>,
 }
 
-/// All states of Swarm's tasks.
+/// All Swarm task states.
 const STATES: [&str; 14] = [
     "new",
     "pending",
@@ -98,13 +97,13 @@ const STATES: [&str; 14] = [
     "orphaned",
 ];
 
-/// Swarm's word for the state of a task.
+/// Swarm's name for a task's state.
 fn state_of(task: &Task) -> &'static str {
     match task.status.phase {
         Phase::Assigned => "assigned",
         Phase::Preparing => "preparing",
         Phase::Starting => "starting",
-        // It does not serve yet, or not now.
+        // The task is running but not ready.
         Phase::Running if !task.status.ready && task.desired == DesiredState::Running => "starting",
         Phase::Running | Phase::Stopping => "running",
         Phase::Complete if task.desired == DesiredState::Stopped => "shutdown",
@@ -115,7 +114,7 @@ fn state_of(task: &Task) -> &'static str {
     }
 }
 
-/// Swarm counts the slots of a job from 0, and leaves a 0 out.
+/// Swarm numbers a job's slots from 0, and omits a 0.
 fn slot(number: u32, is_job: bool) -> Option<u32> {
     Some(number.saturating_sub(is_job.into())).filter(|number| *number > 0)
 }
@@ -131,7 +130,7 @@ fn desired(task: &Task, is_job: bool) -> &'static str {
     }
 }
 
-/// Makes documents. Tasks share those of their specifications and networks, which are made once.
+/// Builds task documents. The documents for specifications and networks are built once and shared.
 pub struct Tasks<'a> {
     state: &'a State,
     specs: RefCell<HashMap<(*const TaskSpec, &'a ServiceKey), Arc<RawValue>>>,
@@ -139,13 +138,12 @@ pub struct Tasks<'a> {
     services: RefCell<HashMap<&'a ServiceKey, Arc<str>>>,
 }
 
-/// The text of a document. It has only texts and numbers, so it always has one.
+/// Serializes a document. This cannot fail, because it contains only strings and numbers.
 fn raw(document: &impl Serialize) -> Arc<RawValue> {
     to_raw_value(document).map_or_else(|_| Arc::from(RawValue::NULL.to_owned()), Arc::from)
 }
 
 impl<'a> Tasks<'a> {
-    /// For the tasks of this state.
     pub fn new(state: &'a State) -> Self {
         Self { state, specs: RefCell::default(), networks: RefCell::default(), services: RefCell::default() }
     }
@@ -160,7 +158,7 @@ impl<'a> Tasks<'a> {
             let service = self.state.services.get(key);
             let alone = service.is_some_and(|service| service.spec.labels.contains_key(ALONE));
             let mut document = describe::task(spec, key, alone);
-            // A task does not remember where it could have been.
+            // A task does not store its placement, so it is taken from the service if the spec is the same.
             let same = service.filter(|service| Arc::ptr_eq(&service.task_spec, spec) || *service.task_spec == **spec);
             document.placement =
                 Some(same.map(|service| describe::placement(&service.spec.placement)).unwrap_or_default());
@@ -198,7 +196,7 @@ impl<'a> Tasks<'a> {
     pub fn document(&self, task: &'a Task) -> Document {
         let status = &task.status;
         let is_job = self.state.services.get(&task.service).is_some_and(|service| service.spec.mode.is_job());
-        // Swarm has a failed task for each restart. Here the task stays, and tells the last failure.
+        // Swarm creates a failed task for each restart. Here the task is kept and reports its last failure.
         let restarts = state_of(task) == "starting" && status.restarts > 0;
         let failed = restarts || matches!(status.phase, Phase::Failed | Phase::Rejected | Phase::Lost);
         let state = state_of(task);
@@ -249,7 +247,7 @@ impl<'a> Tasks<'a> {
         }
     }
 
-    /// The tasks of a service that no node can take.
+    /// The tasks of a service that cannot be scheduled.
     fn waiting(&self, key: &'a ServiceKey, service: &'a Service) -> Vec<Document> {
         let Some(unplaced) = &service.unplaced else { return Vec::new() };
         let Some(slots) = service.spec.mode.slots() else { return Vec::new() };
@@ -294,7 +292,7 @@ impl<'a> Tasks<'a> {
     }
 }
 
-/// One task by its id or the beginning of it.
+/// Finds a task by id or id prefix.
 pub fn find(state: &State, text: &str) -> Result<Document, Refused> {
     let missing = || Refused::NotFound { kind: "task", name: text.to_owned() };
     let tasks = Tasks::new(state);
@@ -313,18 +311,16 @@ pub fn find(state: &State, text: &str) -> Result<Document, Refused> {
     }
 }
 
-/// Why tasks cannot be listed.
 #[derive(Debug, thiserror::Error)]
 pub enum ListError {
-    /// A filter is wrong.
     #[error(transparent)]
     Filter(#[from] DecodeError),
-    /// What a filter names is not there.
+    /// An object named in a filter does not exist.
     #[error(transparent)]
     Refused(#[from] Refused),
 }
 
-/// The tasks of the services that the filter `service` names. `None`: there is no such filter.
+/// The tasks of the services named by the `service` filter. `None` if that filter is not set.
 pub fn of_named(state: &State, filters: &Filters, own: NodeId) -> Result<Option<Vec<Document>>, ListError> {
     let named = filters.values("service").iter().map(|text| services::find(state, text));
     let named: BTreeMap<&ServiceKey, &Service> = named.collect::<Result<_, _>>()?;
@@ -332,7 +328,8 @@ pub fn of_named(state: &State, filters: &Filters, own: NodeId) -> Result<Option<
     Ok((!named.is_empty()).then(|| named.into_iter().flat_map(|(key, service)| documents(key, service)).collect()))
 }
 
-/// Makes the documents of a service's tasks that the other filters ask for. `own`: the node that `self` is.
+/// Returns a function that builds the documents of a service's tasks that match the other filters. `own` is the node
+/// that `self` refers to.
 pub fn lister<'a>(
     state: &'a State,
     filters: &Filters,

@@ -1,4 +1,4 @@
-//! The documents, as typed clients read them, and what a change of them means.
+//! Tests the documents as typed clients read them, and the effect of changing them.
 
 use bollard_stubs::models;
 use serde::Serialize;
@@ -32,7 +32,7 @@ fn list_tasks(state: &State, filters: &Filters, own: NodeId) -> Result<Vec<tasks
     Ok(tasks::of_named(state, filters, own)?.unwrap_or_else(all))
 }
 
-/// What a typed client has after it has read a document.
+/// Round-trips a document through a typed client's model.
 fn read<T: DeserializeOwned>(document: &impl Serialize) -> T {
     let text = serde_json::to_string_pretty(document).unwrap();
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error} in {text}"))
@@ -72,7 +72,7 @@ fn web() -> ServiceKey {
     "shop/web".parse().unwrap()
 }
 
-/// The specification of the stack after a client has sent a changed document of its service.
+/// The stack specification after a client sends a modified service document.
 fn changed(state: &State, change: impl FnOnce(&mut Value)) -> Result<stack_model::StackSpec, String> {
     let service = &state.services[&web()];
     let mut document = serde_json::to_value(describe::service(&web(), &service.spec, &service.task_spec)).unwrap();
@@ -84,13 +84,13 @@ fn changed(state: &State, change: impl FnOnce(&mut Value)) -> Result<stack_model
 }
 
 #[test]
-fn what_a_client_sends_back_unchanged_changes_nothing() {
+fn sending_back_an_unchanged_spec_changes_nothing() {
     let state = state();
     assert_eq!(changed(&state, |_| {}).unwrap(), *state.stacks[&web().stack].spec);
 }
 
 #[test]
-fn a_change_of_one_field_leaves_all_others() {
+fn changing_one_field_preserves_the_others() {
     let state = state();
     let before = (*state.stacks[&web().stack].spec).clone();
     let mut expected = before.clone();
@@ -107,7 +107,7 @@ fn a_change_of_one_field_leaves_all_others() {
     let after = changed(&state, |spec| {
         spec["EndpointSpec"]["Ports"].as_array_mut().unwrap().pop();
     });
-    // The first port keeps its address of the host, which Swarm's documents do not have.
+    // The first port keeps its host address, which Swarm's documents cannot express.
     assert_eq!(after.unwrap(), expected);
 
     let after = changed(&state, |spec| spec["Mode"] = json!({"Global": {}})).unwrap();
@@ -146,7 +146,7 @@ fn a_spec_comes_back_as_it_was_sent() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_its_place() {
+fn invalid_specs_are_rejected_with_the_field_name() {
     let state = state();
     for (place, value, said) in [
         ("/Mode", json!({"Replicated": {"Replicas": -1}}), "invalid value"),
@@ -158,9 +158,9 @@ fn what_cannot_be_is_refused_with_its_place() {
         ("/TaskTemplate/Resources", json!({"Reservations": {"GenericResources": [{}]}}), "generic resource"),
         ("/Mode", json!({"Replicated": {}, "Global": {}}), "only one service mode"),
         ("/TaskTemplate/ContainerSpec/Image", json!("UPPER case"), "Image: "),
-        ("/TaskTemplate/ContainerSpec/Args", json!(["a\0b"]), "Args: a text has a NUL"),
+        ("/TaskTemplate/ContainerSpec/Args", json!(["a\0b"]), "Args: a string contains a NUL"),
         ("/TaskTemplate/ContainerSpec/Env", json!(["=x"]), "no name"),
-        ("/TaskTemplate/ContainerSpec/StopSignal", json!("SIGNONE"), "no signal"),
+        ("/TaskTemplate/ContainerSpec/StopSignal", json!("SIGNONE"), "not a valid signal"),
         ("/TaskTemplate/ContainerSpec/Hosts", json!(["db nowhere"]), "ADDRESS NAME"),
         ("/TaskTemplate/ContainerSpec/Healthcheck/Test", json!(["true"]), "CMD-SHELL"),
         ("/TaskTemplate/ContainerSpec/Mounts", json!([{"Target": "/x"}, {"Target": "/x/"}]), "duplicate mount point"),
@@ -172,7 +172,7 @@ fn what_cannot_be_is_refused_with_its_place() {
 }
 
 #[test]
-fn filters_choose() {
+fn filters_select_objects() {
     let state = state();
     let count = |text: &str| list_services(&state, &filters(text), false).map(|found| found.len()).ok();
     for (text, expected) in [
@@ -203,12 +203,12 @@ proptest::proptest! {
     #![proptest_config(proptest::test_runner::Config::with_cases(32))]
 
     #[test]
-    fn a_listing_from_a_former_one_equals_a_new_one(steps in proptest::collection::vec((0..12_u8, 0..3_u32), 40)) {
+    fn incremental_listing_equals_a_fresh_one(steps in proptest::collection::vec((0..12_u8, 0..3_u32), 40)) {
         follow(&steps);
     }
 }
 
-/// Lists a cluster after each step of its life.
+/// Lists a cluster after each change.
 fn follow(steps: &[(u8, u32)]) {
     use stack_model::{Availability, Readiness};
     use stack_testkit::specs::{service, stack, stack_name};

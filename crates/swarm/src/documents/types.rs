@@ -1,4 +1,4 @@
-//! Pure. The documents of Swarm's half of the API, as clients send and read them. An absent field is its zero value.
+//! Pure. The documents of the Swarm API, as clients send and read them. An absent field has its zero value.
 
 use std::collections::BTreeMap;
 
@@ -12,25 +12,24 @@ fn is_empty<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
-/// What a service is to be.
+/// The desired state of a service.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "PascalCase")]
 pub struct ServiceSpec {
     /// Unique in the cluster.
     pub name: String,
-    /// Of the service. Always written: clients look into it without asking.
+    /// Always serialized, because clients read it without checking.
     pub labels: Words,
-    /// What each task runs.
+    /// The template for each task.
     pub task_template: TaskSpec,
-    /// How many tasks.
     pub mode: Mode,
-    /// How a change reaches the tasks.
+    /// The rolling update policy. Durations are in nanoseconds.
     #[serde(skip_serializing_if = "is_empty")]
     pub update_config: Option<UpdateConfig>,
-    /// How a failed change is undone.
+    /// The rollback policy.
     #[serde(skip_serializing_if = "is_empty")]
     pub rollback_config: Option<UpdateConfig>,
-    /// The former place of the networks.
+    /// Deprecated location of the networks.
     #[serde(skip_serializing_if = "is_empty")]
     pub networks: Vec<NetworkAttachment>,
     /// Published ports.
@@ -38,35 +37,34 @@ pub struct ServiceSpec {
     pub endpoint_spec: Option<EndpointSpec>,
 }
 
-/// What a task runs.
+/// A task template.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "PascalCase")]
 pub struct TaskSpec {
-    /// The container.
     #[serde(skip_serializing_if = "is_empty")]
     pub container_spec: Option<ContainerSpec>,
-    /// Of plugins.
+    /// Used only by plugins.
     #[serde(skip_serializing_if = "is_empty")]
     pub plugin_spec: Option<Value>,
-    /// Of containers that are no tasks.
+    /// Used only by standalone containers.
     #[serde(skip_serializing_if = "is_empty")]
     pub network_attachment_spec: Option<Value>,
     /// Limits and reservations.
     #[serde(skip_serializing_if = "is_empty")]
     pub resources: Option<Resources>,
-    /// After an end.
+    /// When to restart an exited task.
     #[serde(skip_serializing_if = "is_empty")]
     pub restart_policy: Option<RestartPolicy>,
     /// Where it may run.
     #[serde(skip_serializing_if = "is_empty")]
     pub placement: Option<Placement>,
-    /// The networks that it is on.
+    /// The attached networks.
     #[serde(skip_serializing_if = "is_empty")]
     pub networks: Vec<NetworkAttachment>,
-    /// Where its output goes.
+    /// The log driver.
     #[serde(skip_serializing_if = "is_empty")]
     pub log_driver: Option<Driver>,
-    /// Another number means new tasks.
+    /// Changing this counter forces new tasks.
     pub force_update: u64,
     /// `container`.
     #[serde(skip_serializing_if = "is_empty")]
@@ -87,55 +85,48 @@ macro_rules! documents {
 }
 
 documents! {
-    /// A container.
     ContainerSpec {
         /// With or without a digest.
         image: String,
-        /// Of the container.
         labels: Words,
         /// Replaces the entrypoint.
         command: Vec<String>,
         /// Replaces the command.
         args: Vec<String>,
-        /// Its host name.
         hostname: String,
         /// `NAME=VALUE`.
         env: Vec<String>,
         /// The working directory.
         dir: String,
-        /// Who it runs as.
+        /// The user to run as.
         user: String,
-        /// Further groups.
         groups: Vec<String>,
         /// Security settings.
         privileges: Option<Privileges>,
-        /// Whether an init process runs.
+        /// Whether to run an init process.
         init: Option<bool>,
-        /// The signal that asks it to end.
+        /// The signal used to stop the container.
         stop_signal: String,
-        /// It has a terminal.
+        /// Whether to allocate a TTY.
         #[serde(rename = "TTY")]
         tty: bool,
-        /// Its standard input stays open.
+        /// Whether to keep stdin open.
         open_stdin: bool,
-        /// Its root file system cannot be written to.
+        /// Whether the root file system is read-only.
         read_only: bool,
-        /// File systems.
         mounts: Vec<Mount>,
         /// In nanoseconds.
         stop_grace_period: Option<i64>,
-        /// Replaces the image's.
+        /// Overrides the image's health check.
         healthcheck: Option<Healthcheck>,
         /// `ADDRESS NAME`.
         hosts: Vec<String>,
-        /// Name servers.
+        /// DNS settings.
         #[serde(rename = "DNSConfig")]
         dns_config: Option<DnsConfig>,
-        /// Secrets.
         secrets: Vec<SecretReference>,
-        /// Configs.
         configs: Vec<ConfigReference>,
-        /// Of Windows.
+        /// Windows only.
         isolation: String,
         /// Kernel parameters.
         sysctls: Words,
@@ -143,159 +134,141 @@ documents! {
         capability_add: Vec<String>,
         /// `CAP_NET_RAW`.
         capability_drop: Vec<String>,
-        /// Limits of processes.
         ulimits: Vec<Ulimit>,
         /// From -1000 to 1000.
         oom_score_adj: i64,
     }
     /// Security settings.
     Privileges {
-        /// Of Windows.
+        /// Windows only.
         credential_spec: Option<Value>,
-        /// Labels of SELinux.
+        /// SELinux labels.
         #[serde(rename = "SELinuxContext")]
         selinux_context: Option<SelinuxContext>,
-        /// Filter of system calls.
+        /// The seccomp profile.
         seccomp: Option<Seccomp>,
-        /// Profile of AppArmor.
+        /// The AppArmor profile.
         app_armor: Option<AppArmor>,
-        /// A setuid program gains nothing.
+        /// Prevents gaining privileges through setuid binaries.
         no_new_privileges: bool,
     }
-    /// Labels of SELinux.
+    /// SELinux labels.
     SelinuxContext {
-        /// No label.
+        /// Disables labeling.
         disable: bool,
-        /// The user.
         user: String,
-        /// The role.
         role: String,
-        /// The type.
         r#type: String,
-        /// The level.
         level: String,
     }
-    /// Filter of system calls.
+    /// The seccomp profile.
     Seccomp {
         /// `default`, `unconfined` or `custom`.
         mode: String,
         /// The profile, as base64.
         profile: String,
     }
-    /// Profile of AppArmor.
+    /// The AppArmor profile.
     AppArmor {
         /// `default` or `disabled`.
         mode: String,
     }
-    /// A limit of processes.
+    /// A process resource limit.
     Ulimit {
         /// `nofile`.
         name: String,
-        /// The limit that counts.
+        /// The enforced limit.
         soft: i64,
-        /// The highest that the process may set.
+        /// The ceiling for the soft limit.
         hard: i64,
     }
-    /// Name servers.
+    /// DNS settings.
     DnsConfig {
-        /// Addresses.
         nameservers: Vec<String>,
-        /// Domains.
         search: Vec<String>,
-        /// Of the resolver.
+        /// Resolver options.
         options: Vec<String>,
     }
-    /// A health check. Times in nanoseconds.
+    /// A health check. Durations are in nanoseconds.
     Healthcheck {
-        /// `CMD` and arguments, `CMD-SHELL` and a line, or `NONE`.
+        /// `CMD` with arguments, `CMD-SHELL` with a command line, or `NONE`.
         test: Vec<String>,
-        /// Between two probes.
+        /// Time between probes.
         interval: i64,
-        /// Of one probe.
+        /// Timeout of a single probe.
         timeout: i64,
-        /// Failures in it do not count.
+        /// Failures during this period do not count.
         start_period: i64,
-        /// Between two probes in the start period.
+        /// Time between probes during the start period.
         start_interval: i64,
-        /// Failures in a row.
+        /// Consecutive failures before the container is unhealthy.
         retries: i64,
     }
-    /// A file system in a container.
+    /// A container mount.
     Mount {
         /// `bind`, `volume`, `tmpfs` or `image`.
         r#type: String,
-        /// A path, the name of a volume, or an image.
+        /// A path, a volume name or an image.
         source: String,
-        /// In the container.
+        /// The path in the container.
         target: String,
-        /// It cannot be written to.
         read_only: bool,
-        /// Of macOS.
+        /// macOS only.
         consistency: String,
-        /// Of paths.
         bind_options: Option<BindOptions>,
-        /// Of volumes.
         volume_options: Option<VolumeOptions>,
-        /// Of images.
         image_options: Option<ImageOptions>,
-        /// Of memory.
         tmpfs_options: Option<TmpfsOptions>,
-        /// Of volumes of the cluster.
+        /// Options for cluster volumes.
         cluster_options: Option<Value>,
     }
-    /// Options of a path of the host.
+    /// Bind mount options.
     BindOptions {
         /// `rprivate`.
         propagation: String,
-        /// Without the mounts below it.
+        /// Excludes submounts.
         non_recursive: bool,
-        /// A missing path is made.
+        /// Creates the path if it is missing.
         create_mountpoint: bool,
-        /// Mounts below it can be written to.
+        /// Leaves submounts writable.
         read_only_non_recursive: bool,
-        /// Refused where mounts below it could be written to.
+        /// Fails if submounts cannot be made read-only.
         read_only_force_recursive: bool,
     }
-    /// Options of a volume.
+    /// Volume mount options.
     VolumeOptions {
-        /// An empty one stays empty.
+        /// Do not populate an empty volume from the image.
         no_copy: bool,
-        /// Of the volume.
         labels: Words,
-        /// A directory in it.
+        /// The subdirectory to mount.
         subpath: String,
-        /// Its driver.
         driver_config: Option<Driver>,
     }
-    /// Options of an image.
+    /// Image mount options.
     ImageOptions {
-        /// A directory in it.
+        /// The subdirectory to mount.
         subpath: String,
     }
-    /// Options of memory.
+    /// tmpfs mount options.
     TmpfsOptions {
         /// In bytes.
         size_bytes: i64,
         /// Permissions.
         mode: u32,
-        /// As mount(8) has them.
+        /// Options as in mount(8).
         options: Vec<Vec<String>>,
     }
     /// A driver and its options.
     Driver {
-        /// Its name.
         name: String,
-        /// Its options.
         options: Words,
     }
-    /// Where a secret or config is in a container.
+    /// The file for a secret or config in a container.
     FileTarget {
         /// A path.
         name: String,
-        /// The owner.
         #[serde(rename = "UID")]
         uid: String,
-        /// The group.
         #[serde(rename = "GID")]
         gid: String,
         /// Permissions.
@@ -303,69 +276,59 @@ documents! {
     }
     /// A secret in a container.
     SecretReference {
-        /// Its place.
+        /// The target file.
         file: Option<FileTarget>,
-        /// Its id.
         #[serde(rename = "SecretID")]
         secret_id: String,
-        /// Its name.
         secret_name: String,
     }
     /// A config in a container.
     ConfigReference {
-        /// Its place.
+        /// The target file.
         file: Option<FileTarget>,
-        /// Only the credentials of Windows are read from it.
+        /// Used only for Windows credential specs.
         runtime: Option<Value>,
-        /// Its id.
         #[serde(rename = "ConfigID")]
         config_id: String,
-        /// Its name.
         config_name: String,
     }
     /// Limits and reservations.
     Resources {
-        /// The most.
         limits: Option<Amounts>,
-        /// Kept free.
         reservations: Option<Amounts>,
-        /// Swap space.
         swap_bytes: Option<i64>,
-        /// Readiness to swap.
         memory_swappiness: Option<i64>,
     }
-    /// Amounts of resources.
     Amounts {
-        /// Processors, in billionths.
+        /// CPUs, in billionths.
         #[serde(rename = "NanoCPUs")]
         nano_cpus: i64,
-        /// Memory.
         memory_bytes: i64,
-        /// Processes.
+        /// Number of processes.
         pids: i64,
-        /// Counted by the user.
+        /// User-defined resources.
         generic_resources: Vec<Value>,
     }
-    /// After an end. Times in nanoseconds.
+    /// When to restart an exited task. Durations are in nanoseconds.
     RestartPolicy {
         /// `none`, `on-failure` or `any`.
         condition: String,
-        /// Before the next start.
+        /// Delay before each restart.
         delay: Option<i64>,
-        /// The most starts.
+        /// Maximum number of restarts.
         max_attempts: Option<u64>,
-        /// In which attempts count.
+        /// The window in which attempts are counted.
         window: Option<i64>,
     }
     /// Where tasks may run.
     Placement {
         /// `node.role == manager`.
         constraints: Vec<String>,
-        /// Even distribution.
+        /// Spread preferences.
         preferences: Vec<Preference>,
-        /// On one node.
+        /// Maximum number of replicas per node.
         max_replicas: u64,
-        /// Of the image; written by clients.
+        /// The image's platforms, filled in by clients.
         platforms: Vec<Platform>,
     }
     /// A platform that tasks may run on.
@@ -376,85 +339,81 @@ documents! {
         #[serde(rename = "OS")]
         os: String,
     }
-    /// Even distribution.
+    /// A placement preference.
     Preference {
-        /// Over the values of a label.
         spread: Option<Spread>,
     }
-    /// Even distribution over the values of a label.
+    /// Spreads tasks evenly over the values of a label.
     Spread {
         /// `node.labels.zone`.
         spread_descriptor: String,
     }
-    /// A network of a service.
+    /// A service's network attachment.
     NetworkAttachment {
-        /// Its id or name.
+        /// The network id or name.
         target: String,
-        /// Further names of the service there.
+        /// Additional DNS names for the service on this network.
         aliases: Vec<String>,
-        /// None are known.
+        /// No options are supported.
         driver_opts: Words,
     }
-    /// How many tasks. One of these is given.
+    /// The service mode. Exactly one field is set.
     Mode {
-        /// A number.
+        /// A fixed number of tasks.
         replicated: Option<Replicated>,
-        /// One on each node.
+        /// One task on each node.
         global: Option<Nothing>,
-        /// A number that runs to completion.
+        /// A fixed number of tasks that run to completion.
         replicated_job: Option<ReplicatedJob>,
-        /// One on each node that runs to completion.
+        /// One task on each node that runs to completion.
         global_job: Option<Nothing>,
     }
-    /// An empty document.
     Nothing {}
     /// A number of tasks.
     Replicated {
-        /// One, if nothing is said.
+        /// Defaults to 1.
         replicas: Option<u64>,
     }
     /// A number of tasks that run to completion.
     ReplicatedJob {
-        /// At once.
+        /// Maximum number of tasks that run concurrently.
         max_concurrent: Option<u64>,
-        /// In total.
+        /// Total number of tasks to complete.
         total_completions: Option<u64>,
     }
     /// Published ports.
     EndpointSpec {
         /// `vip` or `dnsrr`.
         mode: String,
-        /// The ports.
         ports: Vec<Port>,
     }
     /// A published port.
     Port {
-        /// For people.
         name: String,
         /// `tcp`, `udp` or `sctp`.
         protocol: String,
-        /// In the container.
+        /// The port in the container.
         target_port: u32,
-        /// On the hosts; 0: a free one.
+        /// The port on the hosts. 0 allocates a free one.
         published_port: u32,
         /// `ingress` or `host`.
         publish_mode: String,
     }
 }
 
-/// How a change reaches the tasks. Times in nanoseconds.
+/// The rolling update policy. Durations are in nanoseconds.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "PascalCase")]
 pub struct UpdateConfig {
-    /// Tasks at once; 0 is all. It is always written: its absence would be 0.
+    /// Number of tasks updated at once; 0 means all. Always serialized, because absence would mean 0.
     pub parallelism: u64,
-    /// Between two batches.
+    /// Delay between batches.
     #[serde(skip_serializing_if = "is_empty")]
     pub delay: i64,
     /// `pause`, `continue` or `rollback`.
     #[serde(skip_serializing_if = "is_empty")]
     pub failure_action: String,
-    /// A failure in this time counts.
+    /// How long each updated task is monitored for failure.
     #[serde(skip_serializing_if = "is_empty")]
     pub monitor: i64,
     /// From 0 to 1.
@@ -470,7 +429,7 @@ mod tests {
     use stack_docker_api::decode::json;
 
     #[test]
-    fn a_document_of_docker_is_read_and_written_again() {
+    fn docker_document_round_trips() {
         let text = r#"{"Name":"web","Labels":{"a":"b"},"TaskTemplate":{"ContainerSpec":{"Image":"x:1","Privileges":{"CredentialSpec":null,
             "SELinuxContext":null,"NoNewPrivileges":true},"TTY":true},"ForceUpdate":0,"Runtime":"container"},
             "Mode":{"Replicated":{"Replicas":2}},"EndpointSpec":{"Mode":"vip"}}"#;

@@ -1,4 +1,4 @@
-//! The last answers: most clients ask the same every few seconds, and little has changed.
+//! A response cache. Most clients repeat the same request every few seconds, and little changes in between.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,19 +12,19 @@ use stack_planner::{Service, State};
 use crate::documents::listing::Listing;
 use stack_docker_api::ApiError;
 
-/// The number of kept answers.
+/// Maximum number of cached responses.
 const MOST: usize = 8;
-/// Their size together.
+/// Maximum total size.
 const MOST_BYTES: usize = 32 << 20;
 
-/// Listings by the address of their request, the last used one last.
+/// Listings by request URI, most recently used last.
 #[derive(Clone, Default)]
 pub struct Answers(Arc<Mutex<VecDeque<Kept>>>);
 
 type Kept = (Uri, Arc<Listing>);
 
 impl Answers {
-    /// The documents of all services. For one address, `documents` depends on the state alone.
+    /// Responds with the documents of all services. For a given URI, `documents` must depend only on the state.
     pub fn answer<'a, T: Serialize>(
         &self,
         state: &'a Arc<State>,

@@ -63,7 +63,7 @@ struct Joining {
 }
 
 impl Joining {
-    /// `None`: as configured. Clients send `0.0.0.0:2377` when the user said nothing.
+    /// `None` means the configured address. Clients send `0.0.0.0:2377` by default.
     fn listen(&self) -> Result<Option<SocketAddr>, Refused> {
         let default = SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0));
         Ok(socket_address("ListenAddr", &self.listen_addr)?.filter(|address| *address != default))
@@ -84,7 +84,7 @@ impl Joining {
         Ok(Some(AddressPools { pools: pools.collect::<Result<_, _>>()?, subnet_size }))
     }
 
-    /// Refuses settings that would have no effect.
+    /// Rejects settings that would have no effect.
     fn check(&self) -> Result<(), Refused> {
         let data_path = host_and_port(&self.data_path_addr).0;
         let is_separate = !data_path.is_empty() && data_path != host_and_port(&self.advertise_addr).0;
@@ -104,13 +104,11 @@ impl Joining {
 
 fn check_settings(wanted: &BTreeMap<String, Value>, present: &Value) -> Result<(), Refused> {
     other_setting(&json!(wanted), &present["Spec"]).map_or(Ok(()), |name| {
-        Err(Refused::NotSupported(format!(
-            "Spec{name} cannot be changed here: settings of the cluster are in stackd.toml"
-        )))
+        Err(Refused::NotSupported(format!("Spec{name} cannot be changed here: cluster settings are in stackd.toml")))
     })
 }
 
-/// An address or name, and its port. Clients add Docker's port to an address without one: it counts as none.
+/// Splits an address or name from its port. Clients append Docker's default port, so that counts as no port.
 fn host_and_port(text: &str) -> (&str, Option<u16>) {
     let split = text.rsplit_once(':').filter(|_| text.parse::<IpAddr>().is_err());
     let (host, port) = split.and_then(|(host, port)| Some((host, port.parse().ok()?))).unwrap_or((text, DOCKER_PORT));
@@ -168,7 +166,7 @@ pub async fn join(State(swarm): State<Swarm>, body: Bytes) -> Result<StatusCode,
         controllers.extend(found.map_err(|error| Refused::of("RemoteAddrs", format_args!("`{text}`: {error}")))?);
     }
     if controllers.is_empty() {
-        return Err(Refused::of("RemoteAddrs", "the address of a manager is missing").into());
+        return Err(Refused::of("RemoteAddrs", "a manager address is required").into());
     }
     let advertise = socket_address("AdvertiseAddr", &wanted.advertise_addr)?;
     let listen = wanted.listen()?;
@@ -188,7 +186,7 @@ pub async fn leave(State(swarm): State<Swarm>, parameters: Parameters) -> Result
     }
 }
 
-/// `POST /swarm/update`: new tokens. Everything else is a setting of the daemons.
+/// `POST /swarm/update`: rotates tokens. Everything else is a daemon setting.
 pub async fn update(
     State(swarm): State<Swarm>,
     Client(actor): Client,

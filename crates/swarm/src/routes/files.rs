@@ -27,10 +27,10 @@ use stack_docker_api::ApiError;
 use stack_docker_api::Name;
 use stack_docker_api::decode::{Parameters, json};
 
-/// The body of the largest file, as base64.
+/// Maximum body size, enough for the largest secret or config in base64.
 const LARGEST: usize = Content::LARGEST * 2;
 
-/// The routes of one kind.
+/// The routes for either secrets or configs.
 pub fn routes(kind: FileKind) -> Router<Swarm> {
     let several = match kind {
         FileKind::Secret => "/secrets",
@@ -102,7 +102,7 @@ async fn create(
         return Err(Refused::Exists { kind: kind.as_str(), name: wanted.name }.into());
     }
     let content = base64::engine::general_purpose::STANDARD.decode(&wanted.data);
-    // The decoder's own words may tell a character of what it read.
+    // Hide the decoder's message, which may reveal a character of the secret.
     let content = content.map_err(|_| Refused::Invalid("Data is not base64".to_owned()))?;
     if content.is_empty() || content.len() >= Content::LARGEST {
         let text = format!("{kind} data must be larger than 0 and less than {} bytes", Content::LARGEST);
@@ -167,7 +167,7 @@ async fn update(
     let wanted: Wanted = json::read(&body)?;
     let file = find(&snapshot.state, kind, &name)?;
     super::in_sequence(&parameters, file.stamp.revision)?;
-    // `docker stack deploy` sends what is there each time.
+    // `docker stack deploy` resends the existing data every time.
     let same =
         |data: &[u8]| base64::engine::general_purpose::STANDARD.decode(&wanted.data).is_ok_and(|sent| sent == data);
     let is_other = !wanted.data.is_empty() && !file.content(&snapshot.state).is_some_and(same);

@@ -1,4 +1,4 @@
-//! The last events of the scope `swarm`. They are made once for all clients.
+//! Recent events in the `swarm` scope, generated once for all clients.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,9 +12,9 @@ use tokio::sync::broadcast;
 use crate::documents::{cluster, happenings};
 use stack_docker_api::encode::event::Message;
 
-/// The number of kept events.
+/// Number of events retained.
 const KEPT: usize = 1024;
-/// A client may lag behind by this number of changes.
+/// Number of changes that a client may lag behind.
 const LAG: usize = 256;
 
 #[derive(Clone)]
@@ -35,11 +35,11 @@ impl Journal {
                     before = after;
                     continue;
                 }
-                // A controller that starts again repeats its log.
+                // A restarted controller replays its log.
                 if after.revision <= before.revision {
                     continue;
                 }
-                // The state that a controller finds at its start is no news.
+                // The state that a controller loads at startup produces no events.
                 if before.revision > 0 {
                     writer.add(happenings::messages(&before, &after));
                 }
@@ -57,11 +57,11 @@ impl Journal {
         past.extend(messages.iter().cloned());
         let surplus = past.len().saturating_sub(KEPT);
         past.drain(..surplus);
-        // Mostly there is no listener.
+        // Usually there are no listeners.
         let _ = self.coming.send(messages.into());
     }
 
-    /// The events since a time in nanoseconds, and all later ones without a gap.
+    /// The events since a time in nanoseconds, and a receiver for all later ones, without a gap.
     pub fn since(&self, time: u64) -> ClusterEvents {
         let past = self.past.lock().unwrap_or_else(PoisonError::into_inner);
         (past.iter().filter(|message| message.time() >= time).cloned().collect(), self.coming.subscribe())

@@ -1,4 +1,5 @@
-//! Removals after removals: `docker stack rm` removes services, then at once what they still use while their tasks end.
+//! Supports `docker stack rm`, which removes services and then immediately removes objects that their stopping tasks
+//! still use.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,19 +11,20 @@ use stack_planner::State;
 use crate::{Consistency, Swarm};
 use stack_docker_api::encode::network::between_id;
 
-/// Tasks that take longer to end are a reason to refuse.
+/// The removal is rejected if tasks take longer than this to stop.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK: Duration = Duration::from_millis(100);
 
-/// A client that removes a stack comes for its networks within this time.
+/// A client that removes a stack is expected to remove its networks within this time.
 const REMEMBERED: Duration = Duration::from_secs(600);
 
-/// Ids of networks that may have gone with their services. `docker stack rm` removes them afterwards, and fails for a missing one.
+/// Ids of networks that may have been removed along with their services. `docker stack rm` removes them afterwards, and
+/// would fail on a missing one.
 #[derive(Clone, Default)]
 pub struct Departed(Arc<Mutex<HashMap<String, Instant>>>);
 
 impl Departed {
-    /// A service of this stack is removed.
+    /// Records that a service of this stack is being removed.
     pub fn note(&self, state: &State, stack: &StackName) {
         let mut ids = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         ids.retain(|_, since| since.elapsed() < REMEMBERED);
@@ -30,13 +32,13 @@ impl Departed {
         ids.extend(own.map(|(name, _)| (between_id(name), Instant::now())));
     }
 
-    /// Whether a missing network is one of them. True only once.
+    /// Whether a missing network was recorded here. Returns true only once.
     pub fn take(&self, id: &str) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(id).is_some()
     }
 }
 
-/// Waits as long as only what ends uses an object. False: it is gone itself.
+/// Waits while an object is used only by tasks that are stopping. Returns false if the object itself disappears.
 pub async fn wait(swarm: &Swarm, exists: impl Fn(&State) -> bool, is_leaving: impl Fn(&State) -> bool) -> bool {
     let begun = Instant::now();
     while let Ok(snapshot) = swarm.read(Consistency::Linearizable).await {
@@ -51,7 +53,7 @@ pub async fn wait(swarm: &Swarm, exists: impl Fn(&State) -> bool, is_leaving: im
     true
 }
 
-/// The same for a network.
+/// Like `wait`, for a network.
 pub async fn wait_for_network(swarm: &Swarm, name: &str) -> bool {
     let is_leaving = |state: &State| {
         let Some(network) = state.networks.get(name) else { return false };
@@ -69,7 +71,7 @@ pub async fn wait_for_network(swarm: &Swarm, name: &str) -> bool {
     wait(swarm, |state| state.networks.contains_key(name), is_leaving).await
 }
 
-/// The same for a secret or config.
+/// Like `wait`, for a secret or config.
 pub async fn wait_for_file(swarm: &Swarm, kind: FileKind, name: &str) -> bool {
     let removing = |state: &State, stack: &StackName| state.stacks.get(stack).is_none_or(|stack| stack.removing);
     let is_leaving = |state: &State| {

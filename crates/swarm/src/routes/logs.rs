@@ -1,4 +1,4 @@
-//! `/services/{id}/logs` and `/tasks/{id}/logs`: the output of tasks on all hosts, as it comes.
+//! `/services/{id}/logs` and `/tasks/{id}/logs`: streams the output of tasks on all hosts.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -29,7 +29,7 @@ use stack_docker_api::decode::{LogsRequest, Parameters};
 use stack_docker_api::encode::text::nanoseconds;
 use stack_docker_api::frame::{Channel, Framing, frame, put};
 
-/// New tasks of a followed service are looked for so often.
+/// Interval for discovering new tasks of a followed service.
 const LOOK: Duration = Duration::from_secs(1);
 
 /// `GET /services/{id}/logs`.
@@ -52,7 +52,7 @@ pub async fn of_task(
 ) -> Result<Response, ApiError> {
     let missing = || Refused::NotFound { kind: "task", name: name.clone() };
     let id = crate::documents::tasks::find(&snapshot.state, &name)?.id.parse::<TaskId>().map_err(|_| missing())?;
-    // One that no node can take has no output.
+    // A task that cannot be scheduled has no output.
     let task = snapshot.state.tasks.get(&id).ok_or_else(missing)?;
     answer(swarm, &parameters, task.service.clone(), Some(id), task.spec.container.tty)
 }
@@ -82,7 +82,7 @@ fn answer(
         since: milliseconds(request.query.since),
         until: milliseconds(request.query.until),
     };
-    // A slow client holds the readers back: nothing is collected here.
+    // A slow client applies backpressure to the readers, so nothing accumulates here.
     let (to, blocks) = mpsc::channel(16);
     let framing = if tty { Framing::Raw } else { Framing::Multiplexed };
     let reader = Reader { swarm, request, query, framing, details: parameters.flag("details"), to };
@@ -92,7 +92,7 @@ fn answer(
 }
 
 impl Reader {
-    /// Reads one task of the service, or all.
+    /// Reads one task of the service, or all of them.
     async fn read_all(mut self, service: ServiceKey, only: Option<TaskId>) {
         let (mut known, mut readers, mut failures) = (BTreeSet::new(), JoinSet::new(), Vec::new());
         while let Ok(snapshot) = self.swarm.read(Consistency::Stale).await {
@@ -105,7 +105,7 @@ impl Reader {
             if !self.query.follow || !goes_on {
                 break;
             }
-            // All lines of later tasks are new.
+            // Tasks that start later are read from their beginning.
             self.query.tail = None;
             known.retain(|id| snapshot.state.tasks.contains_key(id));
             failures.extend(std::iter::from_fn(|| readers.try_join_next()).filter_map(|read| read.ok()?.err()));
@@ -117,7 +117,7 @@ impl Reader {
         failures.extend(readers.join_all().await.into_iter().filter_map(Result::err));
         if !failures.is_empty() {
             let text = format!("incomplete log stream: {}\n", failures.join("; "));
-            // The client may be gone.
+            // The client may have disconnected.
             let _ = self.to.send(Ok(frame(self.framing, Channel::Daemon, &[text.as_bytes()]))).await;
         }
     }
@@ -135,7 +135,7 @@ impl Reader {
         };
         let mut log = match open.await {
             Ok(log) => log,
-            // Its container was removed, with its output.
+            // The container was removed along with its output.
             Err(ClusterError::NotFound(_)) => return Ok(()),
             Err(error) => return Err(format!("task {id}: {error}")),
         };

@@ -51,7 +51,7 @@ pub fn all() -> Router<Swarm> {
         .merge(files::routes(FileKind::Config))
 }
 
-/// What this controller knows. Other hosts refuse the request.
+/// Extracts this controller's view of the cluster. Other hosts reject the request.
 pub struct Manager(pub Snapshot);
 
 impl FromRequestParts<Swarm> for Manager {
@@ -77,7 +77,7 @@ impl<S: Sync> FromRequestParts<S> for Client {
     }
 }
 
-/// Refuses a change that is based on an older version.
+/// Rejects a change that is based on an outdated version.
 fn in_sequence(parameters: &Parameters, present: u64) -> Result<(), ApiError> {
     let given = parameters.text("version").unwrap_or_default();
     let wrong = || DecodeError::Parameter {

@@ -54,7 +54,7 @@ pub async fn update(
         other => return Err(Refused::Invalid(format!("invalid Availability: \"{other}\"")).into()),
     };
     if !wanted.name.is_empty() && wanted.name != node.name {
-        return Err(Refused::NotSupported("Name: a node has the name of its host".to_owned()).into());
+        return Err(Refused::NotSupported("Name: a node is always named after its host".to_owned()).into());
     }
     let gone =
         node.labels.keys().filter(|label| !wanted.labels.contains_key(*label)).map(|label| (label.clone(), None));

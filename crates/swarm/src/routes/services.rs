@@ -108,14 +108,14 @@ pub async fn create(
     Ok((StatusCode::CREATED, Json(json!({"ID": place.key.docker_id(), "Warnings": warnings}))))
 }
 
-/// Docker's CLI sends platforms with every image of a registry, so a refusal would stop all deploys during an upgrade.
+/// Docker's CLI sends platforms with every registry image, so rejecting them would block all deploys during an upgrade.
 fn drop_unknown_platforms(state: &ClusterState, spec: &mut ServiceSpec) -> Option<[&'static str; 1]> {
     let placement = spec.task_template.placement.as_mut().filter(|_| !state.controllers_know(SWARM_OPTIONS))?;
     let warning = "Placement.Platforms is ignored: update `stackd` on all controllers first";
     (!std::mem::take(&mut placement.platforms).is_empty()).then_some([warning])
 }
 
-/// Old clients name the networks beside the template of the tasks.
+/// Old clients specify networks next to the task template instead of inside it.
 fn move_networks(spec: &mut ServiceSpec) {
     let networks = std::mem::take(&mut spec.networks);
     if spec.task_template.networks.is_empty() {
@@ -159,7 +159,7 @@ pub async fn update(
     Ok(Json(json!({"Warnings": warnings})))
 }
 
-/// Refuses a change if another one of the same service came first.
+/// Rejects a change if a concurrent change to the same service came first.
 fn is_still(state: &ClusterState, key: &ServiceKey, based_on: u64) -> Result<(), Refused> {
     let present = state.services.get(key).filter(|present| !present.removing && version(present) == based_on);
     present.map(drop).ok_or(Refused::OutOfSequence)

@@ -21,7 +21,7 @@ pub async fn list(
 ) -> Result<Response, ApiError> {
     let filters = parameters.filters()?;
     match of_named(&snapshot.state, &filters, snapshot.node)? {
-        // Proxies ask for each service in turn. These answers are small, and would displace the large ones.
+        // Proxies query each service in turn. These responses are small and would evict the large ones from the cache.
         Some(documents) => Ok(Json(documents).into_response()),
         None => swarm.answers.answer(&snapshot.state, address, lister(&snapshot.state, &filters, snapshot.node)?),
     }

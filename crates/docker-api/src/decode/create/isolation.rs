@@ -9,16 +9,15 @@ use super::{Creation, CreationError, World, invalid, said};
 use crate::error::ApiError;
 use crate::select;
 
-/// The runtime's own name, and those that clients name without meaning another one, unless the daemon is told of one that
-/// is called so.
+/// Names of the built-in runtime: its own, and the defaults that clients send. A configured runtime with the same name
+/// takes precedence.
 const RUNTIMES: [&str; 4] = ["", "stack", "runc", "io.containerd.runc.v2"];
 
-/// The id of the container that a mode `container:NAME` means.
+/// Resolves the container in a `container:NAME` mode.
 pub(super) fn other(world: &World, name: &str) -> Result<ContainerId, ApiError> {
     select::container(&world.containers, name).map(|container| container.id)
 }
 
-/// Applies it.
 pub(super) fn apply(creation: &mut Creation, host: &HostConfig, world: &World) -> Result<(), ApiError> {
     let config = &mut creation.config;
     config.cap_add = host.cap_add.clone().unwrap_or_default();
@@ -84,7 +83,7 @@ fn namespaces(config: &mut ContainerConfig, host: &HostConfig, world: &World) ->
     config.user_namespace = match host.userns_mode.as_deref().unwrap_or_default() {
         "" => UserNamespaceMode::Default,
         "host" => UserNamespaceMode::Host,
-        // Docker has the daemon's choice and the host's. That a container may ask for one of its own is ours.
+        // Docker supports only the daemon default and `host`. `private` is our extension.
         "private" => UserNamespaceMode::Private,
         mode => return Err(invalid("user namespace mode", mode, "expected `host` or `private`").into()),
     };
@@ -95,7 +94,7 @@ fn namespaces(config: &mut ContainerConfig, host: &HostConfig, world: &World) ->
     Ok(())
 }
 
-/// One of `--security-opt`, by `=` or, in old clients, `:`.
+/// Parses one `--security-opt`, separated by `=` or, in old clients, `:`.
 fn security_option(config: &mut ContainerConfig, option: &str) -> Result<(), CreationError> {
     match option {
         "no-new-privileges" => {

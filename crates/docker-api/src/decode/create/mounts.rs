@@ -1,4 +1,4 @@
-//! Pure. File systems of a container, from Docker's five ways to request them.
+//! Pure. Container mounts, from the five ways in which Docker accepts them.
 
 use bollard_stubs::models::{
     ContainerCreateBody, HostConfig, Mount, MountBindOptions, MountTypeEnum, MountVolumeOptions,
@@ -12,7 +12,6 @@ use stack_engine::volume::VolumeDescription;
 use crate::error::ApiError;
 use crate::select;
 
-/// Applies them.
 pub(super) fn apply(
     creation: &mut Creation,
     body: &ContainerCreateBody,
@@ -44,7 +43,7 @@ pub(super) fn apply(
             && !world.root.as_os_str().is_empty()
             && world.root.starts_with(path)
         {
-            // With the daemon's own directory come the mounts of all containers: theirs must be able to end.
+            // The daemon's directory contains the mounts of all containers, whose unmounts must propagate.
             *propagation = Some("rslave".to_owned());
         }
     }
@@ -53,8 +52,8 @@ pub(super) fn apply(
             return Err(invalid("mount", &mount.target, "Duplicate mount point").into());
         }
     }
-    // What is mounted anyway goes before what others have and before what is only said to be a volume. Of several containers
-    // with the same path the last counts.
+    // Explicit mounts take precedence over `--volumes-from` and over anonymous volumes. If several containers have the
+    // same path, the last one wins.
     for text in host.volumes_from.iter().flatten().rev() {
         for mount in taken_over(world, text)? {
             if !has(&all, &mount.target) {
@@ -94,7 +93,7 @@ fn has(all: &[ContainerMount], target: &str) -> bool {
     all.iter().any(|mount| plain(&mount.target) == plain(target))
 }
 
-/// `SOURCE:TARGET[:OPTIONS]`, where the source is an absolute path or the name of a volume.
+/// Parses `SOURCE:TARGET[:OPTIONS]`, where the source is an absolute path or a volume name.
 fn bind(text: &str) -> Result<ContainerMount, CreationError> {
     let refuse = || invalid("volume specification", text, "expected SOURCE:TARGET or SOURCE:TARGET:OPTIONS");
     let parts: Vec<&str> = text.split(':').collect();
@@ -118,9 +117,9 @@ fn bind(text: &str) -> Result<ContainerMount, CreationError> {
         match option {
             "ro" | "readonly" => read_only = true,
             "nocopy" => no_copy = true,
-            // What is so anyway, or means something elsewhere only.
+            // These are defaults, or only meaningful on other platforms.
             "rw" | "copy" | "consistent" | "cached" | "delegated" => {}
-            // Not for two kinds of readers.
+            // Only one of the two labels is allowed.
             "z" | "Z" if relabel.is_none() => relabel = Relabel::from_letter(option),
             "private" | "rprivate" | "shared" | "rshared" | "slave" | "rslave" => {
                 propagation = Some(option.to_owned());
@@ -143,7 +142,7 @@ fn bind(text: &str) -> Result<ContainerMount, CreationError> {
         }
     } else {
         if propagation.is_some() {
-            return Err(invalid("volume specification", text, "propagation is for directories of the host only"));
+            return Err(invalid("volume specification", text, "propagation is for bind mounts only"));
         }
         if source.contains('/') || (source.starts_with('.') && !source.is_empty()) {
             return Err(CreationError::VolumeName { name: source.to_owned() });
@@ -153,7 +152,7 @@ fn bind(text: &str) -> Result<ContainerMount, CreationError> {
     Ok(ContainerMount { target: target.to_owned(), read_only, relabel, source })
 }
 
-/// One of `--mount`.
+/// Converts one `--mount`.
 fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, CreationError> {
     let target = mount.target.clone().unwrap_or_default();
     let refuse = |expected| invalid("mount config", mount.target.clone().unwrap_or_default(), expected);
@@ -167,12 +166,12 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
         || (kind != MountTypeEnum::TMPFS && mount.tmpfs_options.is_some())
         || (kind != MountTypeEnum::IMAGE && mount.image_options.is_some());
     if foreign {
-        return Err(refuse("it has options of another type of mount"));
+        return Err(refuse("it has options for a different mount type"));
     }
     let source = match kind {
         MountTypeEnum::BIND => {
             if !source.starts_with('/') {
-                return Err(refuse("the source of a bind must be an absolute path"));
+                return Err(refuse("the source of a bind mount must be an absolute path"));
             }
             let options = mount.bind_options.clone().unwrap_or_default();
             bound(source, mount.read_only.unwrap_or(false), &options)?
@@ -180,7 +179,7 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
         MountTypeEnum::VOLUME => volume(source, &target, mount.volume_options.clone().unwrap_or_default(), creation)?,
         MountTypeEnum::TMPFS => {
             if !source.is_empty() {
-                return Err(refuse("a tmpfs has no source"));
+                return Err(refuse("a tmpfs cannot have a source"));
             }
             let options = mount.tmpfs_options.clone().unwrap_or_default();
             let words = options.options.unwrap_or_default().into_iter().map(|words| words.join("="));
@@ -199,7 +198,7 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
             if source.is_empty() {
                 return Err(refuse("field Source must not be empty"));
             }
-            // Docker takes any word for it, and what is mounted cannot be written to whatever it is.
+            // Docker accepts any value for it, and an image mount is read-only regardless.
             let subpath = nonempty(mount.image_options.clone().unwrap_or_default().subpath);
             let climbs = |path: &String| path.starts_with('/') || path.split('/').any(|part| part == "..");
             if subpath.as_ref().is_some_and(climbs) {
@@ -208,7 +207,7 @@ fn described(mount: &Mount, creation: &mut Creation) -> Result<ContainerMount, C
             ContainerMountSource::Image { reference: source, subpath }
         }
         MountTypeEnum::NPIPE | MountTypeEnum::CLUSTER => {
-            return Err(CreationError::NotSupported { field: format!("a mount of the type `{kind}`") });
+            return Err(CreationError::NotSupported { field: format!("a mount of type `{kind}`") });
         }
         MountTypeEnum::EMPTY => return Err(refuse("the type must be bind, volume, tmpfs or image")),
     };
@@ -222,7 +221,8 @@ fn bound(source: String, read_only: bool, options: &MountBindOptions) -> Result<
     if writable_below && !read_only {
         return refuse("ReadOnlyNonRecursive", "must be specified together with ReadOnly");
     }
-    // What is read-only is so with everything below it, unless somebody asks for less: this kernel can, or nothing starts.
+    // Read-only mounts are recursive unless the client opts out. If the kernel cannot do that, the container does not
+    // start.
     if options.read_only_force_recursive.unwrap_or(false) {
         if !read_only {
             return refuse("ReadOnlyForceRecursive", "must be specified together with ReadOnly");
@@ -280,7 +280,7 @@ fn volume(
     })
 }
 
-/// What another container has: its volumes, and the directories of the host that it sees.
+/// The volumes and bind mounts inherited from another container.
 fn taken_over(world: &World, text: &str) -> Result<Vec<ContainerMount>, ApiError> {
     let (name, mode) = text.rsplit_once(':').unwrap_or((text, "rw"));
     let (read_only, relabel) = match mode {

@@ -1,4 +1,4 @@
-//! Pure. The networks of a container, its names and its ports.
+//! Pure. A container's networks, DNS settings and ports.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv6Addr};
@@ -12,16 +12,16 @@ use super::{Creation, CreationError, Reach, World, invalid};
 use crate::error::{ApiError, full_text};
 use crate::version::ApiVersion;
 
-/// The network that a container is on when it names none; it needs not be there yet.
+/// The default network. It may not exist yet.
 const USUAL: &str = "bridge";
-/// From this version on each endpoint has a link-layer address of its own.
+/// Since this API version, each endpoint has its own MAC address.
 const MAC_MOVED: ApiVersion = ApiVersion { major: 1, minor: 44 };
-/// The driver option with the name of an interface.
+/// The driver option for the interface name.
 const INTERFACE: &str = "com.docker.network.endpoint.ifname";
-/// The driver option with settings of an interface.
+/// The driver option for interface sysctls.
 const SYSCTLS: &str = "com.docker.network.endpoint.sysctls";
 
-/// `NAME:ALIAS` of an endpoint. The other container need not be there yet.
+/// Parses an endpoint's `NAME:ALIAS` link. The other container does not have to exist yet.
 fn endpoint_link(text: &str) -> Result<(String, String), CreationError> {
     let (name, alias) = text.split_once(':').unwrap_or((text, text));
     if name.is_empty() || alias.is_empty() || text.contains(char::is_whitespace) {
@@ -30,7 +30,6 @@ fn endpoint_link(text: &str) -> Result<(String, String), CreationError> {
     Ok((name.to_owned(), alias.to_owned()))
 }
 
-/// Applies them.
 pub(super) fn apply(
     creation: &mut Creation,
     body: &ContainerCreateBody,
@@ -45,7 +44,7 @@ pub(super) fn apply(
     for (name, settings) in asked.into_iter().flatten() {
         endpoints.push((if name == "default" { USUAL.to_owned() } else { name.clone() }, settings));
     }
-    // The document's order is not kept, so that it is at least always the same.
+    // The JSON order is lost, so sort to be deterministic.
     endpoints.sort_by(|one, other| one.0.cmp(&other.0));
     let mut links = Vec::new();
     for text in host.links.iter().flatten() {
@@ -94,7 +93,7 @@ pub(super) fn apply(
     let has_networks = config.network_mode == NetworkMode::Networks;
     let stray = endpoints.iter().find(|(name, _)| *name != mode).filter(|_| !has_networks);
     if let Some((name, _)) = stray {
-        return Err(invalid("NetworkingConfig", name, "the network mode leaves no room for networks").into());
+        return Err(invalid("NetworkingConfig", name, "the network mode does not allow additional networks").into());
     }
     config.links = links;
     config.exposed_ports = exposed(body)?;
@@ -108,11 +107,12 @@ pub(super) fn apply(
             };
             if !ports.is_empty() && config.networks.iter().all(is_beside_host) {
                 creation.warnings.push(
-                    "Published ports are discarded on macvlan and ipvlan networks: the container's own addresses are reached"
+                    "Published ports are discarded on macvlan and ipvlan networks: the container is reached at its \
+                     own addresses"
                         .to_owned(),
                 );
             }
-            // They are published once the container is on a bridge.
+            // They are published once the container joins a bridge.
             config.ports = ports;
         }
         NetworkMode::Host if published => {
@@ -123,7 +123,7 @@ pub(super) fn apply(
     Ok(())
 }
 
-/// The link-layer address that is given for the container: that of its interface on its first network, unless that has one.
+/// Applies the container-wide MAC address to the first network's interface, unless that has its own.
 pub(super) fn address(creation: &mut Creation, text: Option<String>, version: ApiVersion) -> Result<(), ApiError> {
     let Some(text) = text.filter(|text| !text.is_empty()) else { return Ok(()) };
     let mac = mac_address(&text)?;
@@ -141,10 +141,10 @@ pub(super) fn address(creation: &mut Creation, text: Option<String>, version: Ap
 }
 
 fn mac_address(text: &str) -> Result<MacAddress, CreationError> {
-    text.parse().map_err(|_| invalid("MAC address", text, "expected such as 02:42:ac:11:00:02"))
+    text.parse().map_err(|_| invalid("MAC address", text, "expected a form like 02:42:ac:11:00:02"))
 }
 
-/// Name servers and the lines of `/etc/hosts`.
+/// DNS settings and `/etc/hosts` entries.
 fn names(creation: &mut Creation, host: &HostConfig) -> Result<(), CreationError> {
     let config = &mut creation.config;
     for text in host.dns.iter().flatten() {
@@ -170,7 +170,7 @@ fn names(creation: &mut Creation, host: &HostConfig) -> Result<(), CreationError
     Ok(())
 }
 
-/// A network between hosts as one endpoint asks for it.
+/// Converts the endpoint settings for an overlay network.
 pub fn endpoint_between(
     name: &str,
     settings: &EndpointSettings,
@@ -180,7 +180,7 @@ pub fn endpoint_between(
         return Err(ApiError::NotAttachable { name: name.to_owned() });
     }
     let endpoint = endpoint(name, settings, None)?;
-    // It follows from the address, so that every host knows it.
+    // The MAC address is derived from the IP address, so that every host can compute it.
     super::without(!endpoint.link_local.is_empty(), "link-local addresses on an overlay network")?;
     super::without(endpoint.mac.is_some(), "a MAC address on an overlay network")?;
     super::without(!endpoint.sysctls.is_empty(), "endpoint sysctls on an overlay network")?;
@@ -188,18 +188,18 @@ pub fn endpoint_between(
     Ok(NetworkEndpoint { between_hosts: true, ..endpoint })
 }
 
-/// An address that holds on one link alone.
+/// Parses a link-local address.
 fn link_local(text: &str) -> Result<IpAddr, CreationError> {
     let address = text.parse().ok().filter(|address| match address {
         IpAddr::V4(address) => address.is_link_local(),
         IpAddr::V6(address) => address.is_unicast_link_local(),
     });
     address.ok_or_else(|| {
-        invalid("endpoint settings: link-local IP address", text, "expected one of 169.254.0.0/16 or fe80::/10")
+        invalid("endpoint settings: link-local IP address", text, "expected an address in 169.254.0.0/16 or fe80::/10")
     })
 }
 
-/// A network as one endpoint asks for it. `known` is the network where it is made already.
+/// Converts the endpoint settings for a local network. `known` is the network, if it already exists.
 pub fn endpoint(
     name: &str,
     settings: &EndpointSettings,
@@ -215,19 +215,18 @@ pub fn endpoint(
     let addresses = settings.ipam_config.clone().unwrap_or_default();
     let link_local: Vec<IpAddr> =
         addresses.link_local_ips.iter().flatten().map(|text| self::link_local(text)).collect::<Result<_, _>>()?;
-    let address = match text(&addresses.ipv4_address) {
-        Some(address) => Some(
-            address
-                .parse()
-                .map_err(|_| invalid("endpoint settings: IPv4 address", address, "expected four numbers with dots"))?,
-        ),
-        None => None,
-    };
+    let address =
+        match text(&addresses.ipv4_address) {
+            Some(address) => Some(address.parse().map_err(|_| {
+                invalid("endpoint settings: IPv4 address", address, "expected dotted decimal notation")
+            })?),
+            None => None,
+        };
     let address6 = match text(&addresses.ipv6_address) {
         Some(address) => Some(
             address
                 .parse::<Ipv6Addr>()
-                .map_err(|_| invalid("endpoint settings: IPv6 address", address, "expected such as fd00::7"))?,
+                .map_err(|_| invalid("endpoint settings: IPv6 address", address, "expected a form like fd00::7"))?,
         ),
         None => None,
     };
@@ -246,7 +245,7 @@ pub fn endpoint(
         ));
     }
     let mac = text(&settings.mac_address).map(|mac| mac_address(&mac)).transpose()?;
-    // Options of other drivers are none of ours; a container's making warns of them.
+    // Ignore other drivers' options. Container creation warns about them.
     let option = |name: &str| settings.driver_opts.as_ref().and_then(|options| options.get(name));
     let sysctls = option(SYSCTLS).map(|value| interface_sysctls(value)).transpose()?.unwrap_or_default();
     let interface = option(INTERFACE).map(|name| interface_name(name)).transpose()?;
@@ -268,22 +267,23 @@ pub fn endpoint(
     })
 }
 
-/// The name of a link, by the kernel's rule.
+/// Validates an interface name by the kernel's rules.
 fn interface_name(text: &str) -> Result<String, CreationError> {
     let is_plain = |byte: u8| byte.is_ascii_graphic() && !matches!(byte, b'/' | b':' | b'%');
     if (1..=15).contains(&text.len()) && text.bytes().all(is_plain) && !["lo", ".", ".."].contains(&text) {
         return Ok(text.to_owned());
     }
-    Err(invalid("interface name", text, "expected at most 15 letters, digits and signs, such as lan0"))
+    Err(invalid("interface name", text, "expected at most 15 letters, digits and symbols, such as lan0"))
 }
 
-/// `net.ipv4.conf.IFNAME.log_martians=1,…`: settings of the interface and of nothing else.
+/// Parses `net.ipv4.conf.IFNAME.log_martians=1,…`. Only per-interface sysctls are allowed.
 fn interface_sysctls(text: &str) -> Result<Vec<(String, String)>, CreationError> {
     let refuse = || {
         invalid(
             "endpoint sysctl",
             text,
-            "expected net.ipv4, net.ipv6 or net.mpls settings of IFNAME with commas, such as net.ipv4.conf.IFNAME.log_martians=1",
+            "expected comma-separated net.ipv4, net.ipv6 or net.mpls settings for IFNAME, such as \
+             net.ipv4.conf.IFNAME.log_martians=1",
         )
     };
     let mut all = Vec::new();
@@ -302,7 +302,7 @@ fn interface_sysctls(text: &str) -> Result<Vec<(String, String)>, CreationError>
     Ok(all)
 }
 
-/// The networks to be on, that of the mode first.
+/// The networks to join, starting with the one from the network mode.
 fn networks(
     world: &World,
     mode: &str,
@@ -317,7 +317,7 @@ fn networks(
         };
         match exact.or_else(begun) {
             Some(found) => Ok((found.name.clone(), found.reach)),
-            // It may come until the start, which refuses otherwise.
+            // The network may still be created. Otherwise the start fails.
             None => Ok((name.chars().take(200).collect(), Reach::Host)),
         }
     };
@@ -333,13 +333,13 @@ fn networks(
     for (name, settings) in endpoints {
         let (name, reach) = find(name)?;
         if ["host", "none"].contains(&name.as_str()) {
-            return Err(invalid("NetworkingConfig", name, "it cannot be beside other networks").into());
+            return Err(invalid("NetworkingConfig", name, "it cannot be combined with other networks").into());
         }
         let wanted = decoded(&name, reach, settings)?;
         match all.iter_mut().find(|endpoint| endpoint.name == name) {
             Some(endpoint) if endpoint.between_hosts != wanted.between_hosts => {
-                let rule =
-                    "one of this host and one between hosts have this name, and a container can be on one of the two";
+                let rule = "a local network and an overlay network both have this name, and a container can join only one \
+                     of them";
                 return Err(invalid("NetworkingConfig", name, rule).into());
             }
             Some(endpoint) => *endpoint = wanted,
@@ -351,7 +351,7 @@ fn networks(
 
 /// `NAME` or `NAME:ALIAS`.
 fn link(world: &World, text: &str) -> Result<(ContainerId, String), ApiError> {
-    // As older documents have it: `/NAME:/OWN/ALIAS`.
+    // Older documents use `/NAME:/OWN/ALIAS`.
     let (name, alias) = text.split_once(':').unwrap_or((text, text));
     let alias = alias.rsplit('/').next().unwrap_or(alias);
     if name.is_empty() || alias.is_empty() || alias.contains(char::is_whitespace) {
@@ -380,7 +380,7 @@ fn exposed(body: &ContainerCreateBody) -> Result<Vec<String>, CreationError> {
     let mut all = BTreeSet::new();
     for text in body.exposed_ports.iter().flatten() {
         let (range, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        // People write `6379:6379` where only the container's port has a meaning.
+        // Users write `6379:6379`, although only the container port matters here.
         let range = range.rsplit_once(':').map_or(range, |(_, own)| own);
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         let (first, kind) = port(&format!("{first}/{protocol}"))?;
@@ -390,7 +390,7 @@ fn exposed(body: &ContainerCreateBody) -> Result<Vec<String>, CreationError> {
     Ok(all.into_iter().map(|(number, protocol)| format!("{number}/{protocol}")).collect())
 }
 
-/// A port of the host, or the first and the last of several.
+/// Parses a host port or port range.
 fn host_ports(text: &str) -> Result<(u16, Option<u16>), CreationError> {
     let refuse = || invalid("HostPort", text, "expected a number from 0 to 65535, or a range such as 8000-8010");
     let number = |text: &str| text.parse::<u16>().map_err(|_| refuse());

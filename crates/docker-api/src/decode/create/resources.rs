@@ -7,10 +7,10 @@ use stack_engine::container::{
 
 use super::{CreationError, World, invalid, nonempty, said, without};
 
-/// Docker's least memory, in bytes.
+/// Docker's minimum memory limit, in bytes.
 const LEAST_MEMORY: i64 = 6 << 20;
 
-/// A number of which zero is none.
+/// A positive number. Zero means unset.
 fn positive(field: &'static str, number: Option<i64>) -> Result<Option<u64>, CreationError> {
     match number.unwrap_or(0) {
         0 => Ok(None),
@@ -28,7 +28,6 @@ fn shares(number: Option<i64>) -> Result<Option<u64>, CreationError> {
     })
 }
 
-/// Applies them.
 pub(super) fn apply(config: &mut ContainerConfig, host: &HostConfig, world: &World) -> Result<(), CreationError> {
     refuse(host)?;
     if (1..1_000).contains(&host.cpu_quota.unwrap_or(0)) {
@@ -80,7 +79,7 @@ pub(super) fn apply(config: &mut ContainerConfig, host: &HostConfig, world: &Wor
     Ok(())
 }
 
-/// How much it may write. Of Docker's options of its storage drivers there is the size alone.
+/// The size limit of the writable layer. `size` is the only supported storage driver option.
 fn storage_size(host: &HostConfig) -> Result<Option<u64>, CreationError> {
     let mut size = None;
     for (option, value) in host.storage_opt.iter().flatten() {
@@ -103,10 +102,10 @@ fn bytes(text: &str) -> Option<u64> {
     stack_units::size::binary(text).ok()
 }
 
-/// The limits of a container that is there, with those that are named in place of its own.
+/// Applies the given limits on top of an existing container's.
 pub(super) fn changed(host: &HostConfig, now: &Resources, world: &World) -> Result<Resources, CreationError> {
     let mut host = host.clone();
-    // What is compared with each other is compared as it will be.
+    // Validate related limits against their values after the update.
     let signed = |bytes: Option<u64>| bytes.map(|bytes| i64::try_from(bytes).unwrap_or(-1));
     let names_memory = host.memory.unwrap_or(0) != 0;
     if host.memory_swap.unwrap_or(0) == 0 && names_memory {
@@ -132,7 +131,7 @@ pub(super) fn changed(host: &HostConfig, now: &Resources, world: &World) -> Resu
         if now.cpu_limit_millis.is_some() {
             return Err(CreationError::Conflict {
                 one: "CPU quota and period",
-                other: "the NanoCPUs that were set before: change those",
+                other: "the previously set NanoCPUs: change that instead",
             });
         }
         made.cpu_quota_us = asked.cpu_quota_us.or(now.cpu_quota_us);
@@ -157,8 +156,8 @@ pub(super) fn changed(host: &HostConfig, now: &Resources, world: &World) -> Resu
     Ok(made)
 }
 
-/// Devices by name. Docker's clients send a request to the driver `cdi` for a `--device` that is no path, and one for the
-/// capability `gpu`, to the driver `nvidia` or to none, for `--gpus`.
+/// Named (CDI) devices. Docker's clients use the driver `cdi` for a `--device` that is not a path. For `--gpus` they
+/// request the capability `gpu`, with the driver `nvidia` or none.
 fn named_devices(host: &HostConfig) -> Result<Vec<String>, CreationError> {
     let mut names: Vec<String> = Vec::new();
     for request in host.device_requests.iter().flatten() {
@@ -167,7 +166,7 @@ fn named_devices(host: &HostConfig) -> Result<Vec<String>, CreationError> {
             "cdi" => {
                 if request.count.unwrap_or(0) != 0 {
                     return Err(CreationError::Rule(
-                        "devices of the driver cdi are requested by their DeviceIDs, not by a Count",
+                        "devices of the cdi driver must be requested by DeviceIDs, not by Count",
                     ));
                 }
                 ids.to_vec()
@@ -182,7 +181,7 @@ fn named_devices(host: &HostConfig) -> Result<Vec<String>, CreationError> {
             }
         };
         if request.options.as_ref().is_some_and(|options| !options.is_empty()) {
-            return Err(CreationError::Rule("the device drivers cdi and nvidia take no options"));
+            return Err(CreationError::Rule("the cdi and nvidia device drivers take no options"));
         }
         for name in found {
             if !stack_engine::cdi::is_qualified(&name) {
@@ -200,7 +199,7 @@ fn named_devices(host: &HostConfig) -> Result<Vec<String>, CreationError> {
     Ok(names)
 }
 
-/// Whether one of the alternatives of a request is what NVIDIA's driver can do, graphics processors among it.
+/// Whether one of the request's capability sets includes `gpu` and is supported by the NVIDIA driver.
 fn is_for_gpus(request: &DeviceRequest) -> bool {
     const KNOWN: [&str; 8] = ["gpu", "nvidia", "compute", "compat32", "graphics", "utility", "video", "display"];
     let suits = |all: &Vec<String>| {
@@ -209,8 +208,8 @@ fn is_for_gpus(request: &DeviceRequest) -> bool {
     request.capabilities.iter().flatten().any(suits)
 }
 
-/// The names that NVIDIA's own tool gives the devices of a host: by their number or identifier, or `all`. A number of devices are the
-/// first ones, as with Docker.
+/// The device names that NVIDIA's tool generates: an index, an id, or `all`. As in Docker, a count selects the first
+/// devices.
 fn nvidia_devices(ids: &[String], count: i64) -> Result<Vec<String>, CreationError> {
     const KIND: &str = "nvidia.com/gpu";
     /// More than any host has.
@@ -225,23 +224,23 @@ fn nvidia_devices(ids: &[String], count: i64) -> Result<Vec<String>, CreationErr
         }
         ..0 => Ok(vec![format!("{KIND}=all")]),
         1..=MOST => Ok((0..count).map(|index| format!("{KIND}={index}")).collect()),
-        _ => Err(CreationError::Rule("a device request's Count is at most 1024, or -1 for all devices")),
+        _ => Err(CreationError::Rule("a device request's Count must be at most 1024, or -1 for all devices")),
     }
 }
 
-/// What no Linux container of this daemon can have.
+/// Rejects fields that do not apply to this daemon's Linux containers.
 fn refuse(host: &HostConfig) -> Result<(), CreationError> {
     let is_set = |number: Option<i64>| number.unwrap_or(0) != 0;
     let for_windows = [host.cpu_count, host.cpu_percent, host.io_maximum_iops, host.io_maximum_bandwidth];
     if for_windows.into_iter().any(is_set) {
         return Err(CreationError::Rule(
-            "CpuCount, CpuPercent, IOMaximumIOps and IOMaximumBandwidth are for containers of Windows",
+            "CpuCount, CpuPercent, IOMaximumIOps and IOMaximumBandwidth are for Windows containers",
         ));
     }
     Ok(())
 }
 
-/// A list of the kernel's: `0-3,8`. `None`: it is no such list.
+/// Parses a kernel list such as `0-3,8`. `None` if it is malformed.
 fn listed(text: &str) -> Option<Vec<std::ops::RangeInclusive<u32>>> {
     let number = |text: &str| text.trim().parse::<u32>().ok();
     let part = |part: &str| match part.split_once('-') {
@@ -251,7 +250,7 @@ fn listed(text: &str) -> Option<Vec<std::ops::RangeInclusive<u32>>> {
     text.split(',').map(part).collect()
 }
 
-/// Processors or memory nodes that a container is kept to.
+/// Validates a cpuset of CPUs or memory nodes.
 fn set(
     what: &'static str,
     field: &'static str,
@@ -263,14 +262,15 @@ fn set(
     let wanted = listed(asked).ok_or_else(|| CreationError::NoSet { field, value: short(asked) })?;
     let there = listed(available).unwrap_or_default();
     let is_there = |number: u32| there.iter().any(|range| range.contains(&number));
-    // Where what there is is not known the kernel has the word. A range is looked at only as far as there can be something.
+    // If the available set is unknown, leave the check to the kernel. Huge ranges are checked only up to a plausible
+    // maximum.
     if !there.is_empty() && wanted.into_iter().any(|range| range.take(1 << 16).any(|number| !is_there(number))) {
         return Err(CreationError::NotOnline { what, asked: short(asked), available: available.to_owned() });
     }
     Ok(Some(asked.clone()))
 }
 
-/// Of the scheduler, in microseconds.
+/// The CFS period, in microseconds.
 fn period(period: Option<i64>) -> Result<Option<u64>, CreationError> {
     match positive("HostConfig.CpuPeriod", period)? {
         None => Ok(None),
@@ -281,7 +281,7 @@ fn period(period: Option<i64>) -> Result<Option<u64>, CreationError> {
     }
 }
 
-/// In thousandths of one.
+/// The CPU limit, in millicores.
 fn processors(host: &HostConfig, world: &World) -> Result<Option<u64>, CreationError> {
     let Some(billionths) = positive("HostConfig.NanoCpus", host.nano_cpus)? else { return Ok(None) };
     if host.cpu_quota.unwrap_or(0) > 0 {
@@ -397,7 +397,7 @@ fn devices(host: &HostConfig) -> Result<Vec<DeviceMapping>, CreationError> {
         .map(|device| {
             let source = device.path_on_host.clone().unwrap_or_default();
             if !source.starts_with('/') {
-                return Err(invalid("device", source, "expected the absolute path of a device of the host"));
+                return Err(invalid("device", source, "expected the absolute path of a host device"));
             }
             let target = nonempty(device.path_in_container.clone()).unwrap_or_else(|| source.clone());
             let permissions = nonempty(device.cgroup_permissions.clone()).unwrap_or_else(|| "rwm".to_owned());

@@ -28,7 +28,7 @@ fn usual_paths(privileged: bool, paths: &[impl ToString]) -> Option<Vec<String>>
     (!privileged).then(|| paths.iter().map(ToString::to_string).collect())
 }
 
-/// `/db:/web/database`: the other container, and what this one calls it.
+/// `/db:/web/database`: the linked container and its alias in this one.
 fn links(subject: &Subject) -> Vec<String> {
     let own = &subject.container.name;
     let pairs = subject.linked.iter().zip(&subject.container.config.links);
@@ -65,12 +65,12 @@ pub fn host_config(subject: &Subject) -> HostConfig {
         ipc_mode: asked.ipc_mode.filter(|mode| mode == "shareable").or(found.ipc_mode),
         isolation: asked.isolation,
         mounts: asked.mounts.filter(|mounts| !mounts.is_empty()),
-        // It stays after a disconnection from that network.
+        // The mode is kept after disconnecting from that network.
         network_mode: asked
             .network_mode
             .filter(|mode| !["", "default"].contains(&mode.as_str()) && !mode.starts_with("container:"))
             .or(found.network_mode),
-        // Zero, where an update has taken a limit away.
+        // Zero if an update removed the limit.
         pids_limit: found.pids_limit.or(asked.pids_limit.filter(|limit| *limit == 0)),
         port_bindings: asked.port_bindings,
         publish_all_ports: Some(asked.publish_all_ports.unwrap_or(false)),
@@ -229,7 +229,7 @@ fn throttles(config: &EngineConfig, what: BlkioLimit) -> Option<Vec<ThrottleDevi
     (!all.is_empty()).then_some(all)
 }
 
-/// Mounts in Docker's short form, of those that have one.
+/// The mounts that can be expressed in Docker's short form.
 fn binds(config: &EngineConfig) -> Vec<String> {
     let short = |mount: &stack_engine::container::ContainerMount| {
         let source = match &mount.source {

@@ -1,11 +1,11 @@
-//! Pure. The inspect answer of API versions before 1.52.
+//! Pure. The inspect response for API versions before 1.52.
 
 use super::Subject;
 use crate::encode::text::identifier;
 use bollard_stubs::models::ContainerInspectResponse;
 use stack_engine::container::ContainerState;
 
-/// What there is of the container on the host's usual bridge: versions before 1.52 of the API have it twice.
+/// The container's settings on the default bridge, which API versions before 1.52 duplicate at the top level.
 #[derive(serde::Serialize)]
 #[serde(rename_all = "PascalCase")]
 struct OlderNetworkSettings {
@@ -38,7 +38,7 @@ struct OlderNetworkSettings {
     mac_address: String,
 }
 
-/// The answer of `/containers/{id}/json` in versions of the API before 1.52.
+/// The response for `/containers/{id}/json` in API versions before 1.52.
 pub fn older_inspect(subject: &Subject, document: &ContainerInspectResponse) -> serde_json::Result<serde_json::Value> {
     let networks = document.network_settings.as_ref().and_then(|settings| settings.networks.as_ref());
     let usual = networks.and_then(|networks| networks.get("bridge")).cloned().unwrap_or_default();

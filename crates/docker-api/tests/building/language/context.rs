@@ -1,4 +1,4 @@
-//! The build context of the tables.
+//! The build context for the table tests.
 
 use std::fs;
 use std::io::Write as _;
@@ -61,7 +61,7 @@ pub fn make(directory: &Path) {
     write("zst.tar.zst", &zstd(&archive("zst")), 0o644);
 }
 
-/// A frame of one segment with uncompressed blocks.
+/// A single-segment zstd frame with uncompressed blocks.
 fn zstd(content: &[u8]) -> Vec<u8> {
     let size = u32::try_from(content.len()).unwrap();
     let mut frame = vec![0x28, 0xB5, 0x2F, 0xFD, 0xA0];

@@ -1,5 +1,5 @@
-//! The whole language of Dockerfiles, in tables. Docker itself must agree with them:
-//! `DOCKER_REFERENCE=unix:///var/run/docker.sock` compares it too.
+//! Table tests of the whole Dockerfile language. Docker itself must agree with them: set
+//! `DOCKER_REFERENCE=unix:///var/run/docker.sock` to check that too.
 
 mod context;
 mod rows;
@@ -11,7 +11,7 @@ use self::rows::Commands::{self, InStage, OnFiles};
 use crate::project::import_box;
 use crate::served::{Served, served};
 
-/// Runs the Docker CLI: whether it succeeds, and what it writes.
+/// Runs the Docker CLI. Returns whether it succeeded, and its output.
 fn docker(served: &Served, host: Option<&str>, arguments: &[&str]) -> (bool, String) {
     let own = format!("unix://{}", served.socket.display());
     let mut command = Command::new(stack_testenv::tool("bin/docker"));
@@ -24,7 +24,7 @@ fn docker(served: &Served, host: Option<&str>, arguments: &[&str]) -> (bool, Str
     (output.status.success(), text(&output.stdout) + &text(&output.stderr))
 }
 
-/// Compares a table with the engine, and with Docker if it is asked for.
+/// Checks a table against the engine, and against Docker if requested.
 fn table(name: &'static str, table: &'static str, commands: Commands, reference: Option<String>) {
     served(name, async move |served| {
         import_box(&served).await;
@@ -36,7 +36,7 @@ fn table(name: &'static str, table: &'static str, commands: Commands, reference:
             for host in std::iter::once(None).chain(reference.as_deref().map(Some)) {
                 let run = |arguments: &[&str]| docker(&served, host, arguments);
                 let all = rows::differences(&run, &directory, table, commands);
-                // Docker has other messages.
+                // Docker's error messages differ from ours.
                 for rows::Difference { line, text, found, .. } in
                     all.into_iter().filter(|one| host.is_none() || !one.is_reason)
                 {
@@ -79,7 +79,7 @@ fn stages_and_directives() {
     table("build-stages", include_str!("whole"), InStage, reference());
 }
 
-/// Where Docker 28 does something else than its documentation says, or needs a newer frontend.
+/// Cases where Docker 28 deviates from its documentation or needs a newer frontend.
 #[test]
 fn documented_behaviour_that_docker_lacks() {
     table("build-documented", include_str!("documented"), OnFiles, None);

@@ -14,14 +14,14 @@ use std::fmt::Write as _;
 use std::path::Path;
 use std::time::SystemTime;
 
-/// Runs the Docker CLI: whether it succeeds, and what it writes.
+/// Runs the Docker CLI. Returns whether it succeeded, and its output.
 pub type Docker<'a> = &'a dyn Fn(&[&str]) -> (bool, String);
 
-/// The most rows of one build.
+/// Maximum number of rows per build.
 const TOGETHER: usize = 30;
 /// Stages that rows can copy from.
 const STAGES: &str = include_str!("stages");
-/// Build arguments of every build.
+/// Build arguments for every build.
 const ARGUMENTS: [&str; 4] = ["--build-arg", "GIVEN=given", "--build-arg", "EMPTY="];
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,14 +36,14 @@ enum Kind {
 pub enum Commands {
     /// In the stage of their row, with its variables and user.
     InStage,
-    /// In one step for all rows, with the files of their stage. This is faster.
+    /// In one step for all rows, on the files of their stages. This is faster.
     OnFiles,
 }
 
 struct Expectation {
     line: usize,
     kind: Kind,
-    /// The command, the part of the image, or the part of the error.
+    /// The command, the inspect field, or the error substring.
     subject: String,
     answer: String,
 }
@@ -54,13 +54,13 @@ struct Row {
     expected: Vec<Expectation>,
 }
 
-/// Something else than expected.
+/// An unexpected result.
 pub struct Difference {
     /// The line of the expectation in the table.
     pub line: usize,
     pub text: String,
     pub found: String,
-    /// Whether the build failed as expected, with another error message.
+    /// Whether the build failed as expected, but with a different message.
     pub is_reason: bool,
 }
 
@@ -102,10 +102,10 @@ impl Row {
         self.expected.iter().filter(move |one| one.kind == kind)
     }
 
-    /// The instructions that run its commands. Each writes one line: `ROW 12 a|b|`.
+    /// The instructions that run the row's commands. Each prints one line: `ROW 12 a|b|`.
     fn commands(&self) -> String {
         let mut text = String::new();
-        // A command from the cache writes nothing.
+        // Defeat the cache, because a cached command prints nothing.
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_nanos();
         for Expectation { line, subject, .. } in self.of(Kind::Output) {
             let command = format!(": {now}; echo \"ROW {line} $( ({subject}) 2>&1 | /bin/tr '\\n' '|')\"");
@@ -114,7 +114,7 @@ impl Row {
         text
     }
 
-    /// Commands of a shell that do the same on the files of its stage.
+    /// Equivalent shell commands that run on the files of the row's stage.
     fn commands_on_files(&self) -> String {
         let mut text = String::new();
         for Expectation { line, subject, .. } in self.of(Kind::Output) {
@@ -125,7 +125,7 @@ impl Row {
         text
     }
 
-    /// The row as a Dockerfile of its own.
+    /// The row as a standalone Dockerfile.
     fn whole(&self) -> String {
         let start = if self.is_whole() { String::new() } else { format!("{STAGES}\nFROM box:1\n") };
         format!("{start}{}{}", self.text, self.commands())
@@ -137,7 +137,7 @@ impl Row {
         for one in self.of(Kind::Output) {
             let start = format!("ROW {} ", one.line);
             let found = output.lines().find_map(|line| {
-                // BuildKit begins lines with the number of the step and a time.
+                // BuildKit prefixes lines with the step number and a time.
                 let (before, found) = line.split_once(&start)?;
                 (!before.contains("echo")).then(|| found.replace('|', "\n"))
             });
@@ -155,7 +155,7 @@ impl Row {
     }
 }
 
-/// Builds all rows, and finds those with another result. `directory` is the build context.
+/// Builds all rows and returns those with unexpected results. `directory` is the build context.
 pub fn differences(docker: Docker<'_>, directory: &Path, table: &str, commands: Commands) -> Vec<Difference> {
     let build = |text: &str, more: &[&str]| {
         std::fs::write(directory.join("Dockerfile"), text).unwrap();
@@ -183,7 +183,7 @@ pub fn differences(docker: Docker<'_>, directory: &Path, table: &str, commands: 
         if fine {
             all.extend(rows.iter().flat_map(|row| row.differences(&output)));
         } else {
-            // One of them fails.
+            // One of the rows fails, so build each separately.
             alone.extend(rows);
         }
     }

@@ -1,5 +1,6 @@
-//! Dockerfiles of real services: each is built, started and asked. Their packages come from where the clients of this machine get
-//! them. The first line of a file has the port, the path, and a part of the answer.
+//! Dockerfiles of real services, each of which is built, started and queried. Packages come from the same sources that
+//! this machine's package managers use. The first line of each file gives the port, the path and part of the expected
+//! response.
 
 mod outside;
 
@@ -30,7 +31,7 @@ const SERVICES: [(&str, &str); 15] = [
     ("sqlite", include_str!("sqlite.Dockerfile")),
 ];
 
-/// Builds a service, starts it and asks it. What is wrong.
+/// Builds, starts and queries a service. Returns any problem as an error.
 #[expect(clippy::print_stdout, reason = "the times are figures")]
 async fn check(served: &Served, proxy: &str, name: &str, text: &str) -> Result<(), String> {
     let mut asked = text.lines().next().unwrap().splitn(4, ' ').skip(1);
@@ -53,7 +54,7 @@ async fn check(served: &Served, proxy: &str, name: &str, text: &str) -> Result<(
         return Err(text.get(end..).unwrap_or(&text).to_owned());
     }
     println!("{name}: built in {:.1} s", begin.elapsed().as_secs_f64());
-    // One letter is no name.
+    // A single letter is not a valid container name.
     let container = format!("service-{name}");
     run(served, &["run", "-d", "--name", &container, name]).await;
     let address = format!("http://127.0.0.1:{port}{path}");
@@ -76,7 +77,7 @@ async fn check(served: &Served, proxy: &str, name: &str, text: &str) -> Result<(
 }
 
 #[test]
-fn services_are_built_started_and_asked() {
+fn services_are_built_started_and_queried() {
     let base = stack_testenv::tool("images/base.tar");
     let outside = outside::open();
     served("build-services", async move |served| {

@@ -1,18 +1,18 @@
-//! A proxy from the network of a test to that of the machine. Its threads are in the latter.
+//! A proxy from a test's network namespace to the machine's. Its threads run in the latter.
 
 use std::io::{self, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::sync::mpsc::{Sender, channel};
 use std::thread;
 
-/// Serves the listeners that it is sent. Call it before the test leaves the network.
+/// Serves the listeners sent to it. Call it before the test leaves the machine's network namespace.
 pub fn open() -> Sender<TcpListener> {
     let (sender, receiver) = channel::<TcpListener>();
     thread::spawn(move || {
         for listener in receiver {
             thread::spawn(move || {
                 for client in listener.incoming().flatten() {
-                    // A client sees a failure as the end of its connection.
+                    // On failure, the client just sees its connection close.
                     thread::spawn(move || relay(client).ok());
                 }
             });
@@ -41,7 +41,7 @@ fn relay(mut client: TcpStream) -> io::Result<()> {
         let (host, path) = rest.split_once('/').unwrap_or((rest, ""));
         let place = if host.contains(':') { host.to_owned() } else { format!("{host}:80") };
         let mut server = TcpStream::connect(place)?;
-        // One request for each connection, so that each finds its own server.
+        // Allow one request per connection, so that each is routed to its own server.
         let headers: String = headers.split_inclusive("\r\n").filter(|line| !line.starts_with("Connection:")).collect();
         write!(server, "{method} /{path} HTTP/1.1\r\nConnection: close\r\n{headers}")?;
         server
