@@ -8,28 +8,27 @@ use utoipa::ToSchema;
 
 /// A smaller subnet has no room for a host, a service and its tasks.
 const MAX_SUBNET_SIZE: u8 = 29;
-/// "This network", loopback, and multicast with the reserved range above it.
+/// The reserved ranges: "this network", loopback, and multicast and above.
 const RESERVED: [Ipv4Net; 3] = [
     Ipv4Net::new_assert(Ipv4Addr::UNSPECIFIED, 8),
     Ipv4Net::new_assert(Ipv4Addr::new(127, 0, 0, 0), 8),
     Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 3),
 ];
 
-/// Where overlay networks without a subnet of their own get one. Chosen when the cluster is created.
+/// The pools from which overlay networks without an explicit subnet are allocated. Chosen when the cluster is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddressPools {
-    /// In the order of use.
+    /// In allocation order.
     #[schema(value_type = Vec<String>)]
     pub pools: Vec<Ipv4Net>,
     /// The prefix length of each subnet.
     pub subnet_size: u8,
 }
 
-/// Why pools cannot be used.
+/// Why address pools are invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum AddressPoolError {
-    /// There is none.
     #[error("at least one address pool is needed")]
     Empty,
     /// The subnets are too small, or larger than a pool.
@@ -37,21 +36,23 @@ pub enum AddressPoolError {
         "subnet size {size} does not fit the address pool {pool}: it must be at least its prefix length, and at most {MAX_SUBNET_SIZE}"
     )]
     SubnetSize {
-        /// The pool.
         pool: Ipv4Net,
         /// The prefix length of the subnets.
         size: u8,
     },
-    /// Containers cannot have these addresses.
+    /// The pool contains addresses that containers cannot use.
     #[error(
-        "the address pool {0} has loopback, multicast or reserved addresses: use a private range such as 10.20.0.0/16"
+        "the address pool {0} contains loopback, multicast or reserved addresses: use a private range such as \
+         10.20.0.0/16"
     )]
     Reserved(Ipv4Net),
 }
 
 impl AddressPools {
+    /// Validates the pools.
+    ///
     /// # Errors
-    /// When a pool has no usable subnet of this size.
+    /// Fails if a pool has no usable subnet of this size.
     pub fn check(&self) -> Result<(), AddressPoolError> {
         for &pool in &self.pools {
             if !(pool.prefix_len()..=MAX_SUBNET_SIZE).contains(&self.subnet_size) {

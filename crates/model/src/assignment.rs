@@ -1,4 +1,4 @@
-//! Pure. The assignment of a node: complete, with a generation, derived from the state.
+//! Pure. A node's assignment: a complete, versioned document derived from the state.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -18,9 +18,9 @@ use crate::task::{Slot, TaskSpec};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DesiredState {
-    /// It should.
+    /// The task should run.
     Running,
-    /// It should end, and what it left (its log above all) is kept until the task leaves the assignment.
+    /// The task should stop. Its log and other leftovers are kept until it leaves the assignment.
     Stopped,
 }
 
@@ -28,34 +28,31 @@ pub enum DesiredState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AssignedTask {
-    /// Whose replica it is.
+    /// The service that the task belongs to.
     pub service: ServiceKey,
-    /// The slot.
     pub slot: Slot,
-    /// What runs.
     pub spec: Arc<TaskSpec>,
     /// Whether it should run now.
     pub desired: DesiredState,
-    /// Its images are fetched and nothing is started yet. Told only to nodes that know it ([`crate::node::PREPARES`]).
+    /// Pull its images, but do not start it yet. Sent only to nodes that support it ([`crate::node::PREPARES`]).
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
-    /// Sent only to nodes that know it ([`crate::node::REPORTS_VOLUMES`]).
+    /// Sent only to nodes that support it ([`crate::node::REPORTS_VOLUMES`]).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<VolumeClaim>,
     /// Its addresses on each of its networks, by the network's full name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = BTreeMap<String, Vec<String>>)]
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The user's request that this comes of, for the log.
+    /// The user request that caused this, for logging.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
 }
 
-/// A name and a password for a registry, for the hosts that need it. Not printed by `Debug`.
+/// A registry user name and password, sent to the hosts that need it. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegistryCredential {
-    /// The name.
     pub username: String,
     /// The password or token.
     pub password: String,
@@ -67,26 +64,25 @@ impl std::fmt::Debug for RegistryCredential {
     }
 }
 
-/// All that one host shall do. A task that is not in it is removed from the host.
+/// The complete desired state of one host. Tasks that are not listed are removed from the host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Assignment {
-    /// Id of the node.
     pub node: NodeId,
-    /// Grows with every change to this document; an older one is refused.
+    /// Increases with every change to this document. Hosts reject older generations.
     pub generation: u64,
-    /// By id.
     pub tasks: BTreeMap<TaskId, AssignedTask>,
-    /// By the registry's host and port, only for those that the tasks' images come from.
+    /// Keyed by registry host and port. Includes only the registries of the tasks' images.
     #[serde(default)]
     pub registry_credentials: BTreeMap<String, RegistryCredential>,
-    /// The networks that the host is on, by full name.
+    /// The networks that the host is attached to, by full name.
     #[serde(default)]
     pub networks: BTreeMap<String, AssignedNetwork>,
-    /// What the secrets and configs of the tasks hold. Never written to the host's disk.
+    /// The contents of the tasks' secrets and configs. Never written to the host's disk.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub contents: Contents,
-    /// The volumes on the host that deployed services mount, also without a task. `None`: the controllers take no inventory.
+    /// The host's volumes that deployed services mount, even without a task. `None` if the controllers do not track
+    /// volume inventories.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_volumes: Option<BTreeSet<String>>,
 }

@@ -1,4 +1,4 @@
-//! Pure. What happens in the cluster.
+//! Pure. Cluster events.
 
 use std::fmt;
 
@@ -10,106 +10,80 @@ use crate::name::{ServiceKey, StackName};
 use crate::task::{Phase, Slot};
 use crate::time::Timestamp;
 
-/// One thing that happened.
+/// A cluster event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Event {
-    /// The revision of the state that shows it first. Several events may have the same one.
+    /// The state revision that caused the event. Several events can share a revision.
     pub revision: u64,
-    /// By the cluster's time.
+    /// In cluster time.
     pub time: Timestamp,
-    /// To whom, and what.
+    /// The event's subject and action.
     #[serde(flatten)]
     pub kind: EventKind,
 }
 
-/// To whom something happened, and what.
+/// The subject and action of an event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "type", rename_all = "snake_case")]
 pub enum EventKind {
-    /// A stack.
-    Stack {
-        /// Its name.
-        stack: StackName,
-        /// What happened to it.
-        action: Action,
-    },
-    /// A service.
+    /// A stack changed.
+    Stack { stack: StackName, action: Action },
+    /// A service changed.
     Service {
         /// `stack/service`.
         service: ServiceKey,
-        /// What happened to it.
         action: Action,
     },
-    /// The update of a service.
+    /// A service's rolling update changed state.
     Update {
         /// `stack/service`.
         service: ServiceKey,
-        /// How it stands now.
+        /// The new state of the update.
         state: UpdateProgress,
-        /// Why it does not simply go on.
+        /// Why the update was paused or rolled back.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
     },
-    /// A task.
+    /// A task's status changed.
     Task {
-        /// Its id.
         task: TaskId,
-        /// Whose replica it is.
+        /// The service that the task belongs to.
         service: ServiceKey,
-        /// Its slot.
         slot: Slot,
         /// Id of its node.
         node: NodeId,
-        /// Name of its node; the id if it left.
+        /// The node's name, or its id if it has left the cluster.
         node_name: String,
-        /// How far it has come.
         phase: Phase,
-        /// It serves.
+        /// Whether the task is ready to serve traffic.
         ready: bool,
-        /// How often its container was started again.
+        /// The container's restart count.
         restarts: u32,
-        /// The exit code of its container, if it ended.
+        /// The container's exit code, if it has exited.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         exit_code: Option<i32>,
-        /// The reason, for people.
+        /// A human-readable reason.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         message: Option<String>,
     },
-    /// A host.
-    Node {
-        /// Its id.
-        node: NodeId,
-        /// Its name.
-        name: String,
-        /// What happened to it.
-        action: NodeAction,
-    },
-    /// A secret that was made by hand.
-    Secret {
-        /// Its name.
-        name: String,
-        /// What happened to it.
-        action: Action,
-    },
-    /// A config that was made by hand.
-    Config {
-        /// Its name.
-        name: String,
-        /// What happened to it.
-        action: Action,
-    },
-    /// The backup of a volume has ended.
+    /// A node changed.
+    Node { node: NodeId, name: String, action: NodeAction },
+    /// A manually created secret changed.
+    Secret { name: String, action: Action },
+    /// A manually created config changed.
+    Config { name: String, action: Action },
+    /// A volume backup finished.
     Backup {
-        /// Its full name.
+        /// The volume's full name.
         volume: String,
-        /// The stack with the schedule.
+        /// The stack that defines the schedule.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         stack: Option<StackName>,
         /// The reason, if it failed.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<String>,
     },
-    /// A scheduled backup of the cluster has ended.
+    /// A scheduled cluster backup finished.
     ClusterBackup {
         /// The name of the controller.
         node: String,
@@ -117,46 +91,45 @@ pub enum EventKind {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<String>,
     },
-    /// A network between hosts.
+    /// An overlay network changed.
     Network {
-        /// Its full name.
+        /// The network's full name.
         name: String,
-        /// What happened to it.
         action: Action,
     },
 }
 
-/// What happened to something that users make.
+/// What happened to a user-created object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Action {
-    /// It is new.
+    /// It was created.
     Created,
-    /// It has another specification, or runs anew.
+    /// Its specification changed, or it was restarted.
     Updated,
     /// It has no tasks until it is started again.
     Stopped,
-    /// It has tasks again.
+    /// It was started after a stop.
     Started,
-    /// Its tasks end, then it vanishes.
+    /// Its tasks are stopping; then it is removed.
     Removing,
-    /// It is gone.
+    /// It was removed.
     Removed,
 }
 
-/// How the update of a service stands.
+/// The state of a service's rolling update.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateProgress {
     /// Its tasks are being replaced.
     Started,
-    /// All tasks are replaced.
+    /// All tasks have been replaced.
     Completed,
-    /// Too much failed; nothing further is replaced.
+    /// Too many tasks failed; no more are replaced.
     Paused,
-    /// Its tasks are being returned to the previous specification.
+    /// Its tasks are being rolled back to the previous specification.
     RollingBack,
-    /// The previous specification is back.
+    /// The previous specification has been restored.
     RolledBack,
 }
 
@@ -164,30 +137,30 @@ pub enum UpdateProgress {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeAction {
-    /// It is a new member.
+    /// It joined the cluster.
     Joined,
-    /// The leader hears it.
+    /// The leader is receiving its heartbeats.
     Ready,
-    /// The leader does not hear it any more.
+    /// The leader has stopped receiving its heartbeats.
     Down,
-    /// Its tasks are moved away.
+    /// Its tasks are being moved to other nodes.
     Drained,
-    /// It keeps its tasks and takes no new ones.
+    /// It keeps its tasks and accepts no new ones.
     Paused,
-    /// It is a controller now.
+    /// It became a controller.
     Promoted,
-    /// It is a worker now.
+    /// It became a worker.
     Demoted,
-    /// It takes tasks again.
+    /// It accepts tasks again.
     Activated,
-    /// It has other labels.
+    /// Its labels changed.
     Labeled,
     /// It left the cluster.
     Removed,
 }
 
 impl EventKind {
-    /// The stack that it is about.
+    /// The stack that the event concerns.
     #[must_use]
     pub const fn stack(&self) -> Option<&StackName> {
         match self {
@@ -241,13 +214,13 @@ impl fmt::Display for NodeAction {
             Self::Promoted => "promoted",
             Self::Demoted => "demoted",
             Self::Activated => "activated",
-            Self::Labeled => "has other labels",
+            Self::Labeled => "labels changed",
             Self::Removed => "removed",
         })
     }
 }
 
-/// As people read it: `task shop/web.1 on node-2: running, ready`.
+/// Formats the event for humans: `task shop/web.1 on node-2: running, ready`.
 impl fmt::Display for EventKind {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {

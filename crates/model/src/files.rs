@@ -9,19 +9,18 @@ use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use utoipa::ToSchema;
 
-/// Which of the two kinds a file is. They differ in where they are in a container, and in whether anybody is shown what
-/// they hold.
+/// Secret or config. They differ in their default path in a container, and in whether users can read their content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FileKind {
-    /// Nobody is shown what it holds.
+    /// Its content is never shown to users.
     Secret,
     /// A configuration file.
     Config,
 }
 
 impl FileKind {
-    /// The command of the CLI that is about them: `stack config` is about stack files.
+    /// The CLI subcommand for this kind. It is `configs` because `stack config` handles stack files.
     #[must_use]
     pub const fn command(self) -> &'static str {
         match self {
@@ -46,13 +45,13 @@ impl fmt::Display for FileKind {
     }
 }
 
-/// What a file holds. `Debug` does not print it; written as base64.
+/// The content of a secret or config. Serialized as base64 and redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, utoipa::ToSchema)]
 #[schema(value_type = String)]
 pub struct Content(pub Vec<u8>);
 
 impl Content {
-    /// No file holds more, in bytes; it is Swarm's limit.
+    /// The maximum size in bytes, the same as in Swarm.
     pub const LARGEST: usize = 500 * 1024;
 }
 
@@ -71,30 +70,28 @@ impl Serialize for Content {
 impl<'de> Deserialize<'de> for Content {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let text = String::deserialize(deserializer)?;
-        // The decoder's own words may tell a character of what it read.
+        // Discard the decoder's error, which could reveal a character of the secret.
         STANDARD.decode(text).map(Self).map_err(|_| serde::de::Error::custom("the content of a file is not base64"))
     }
 }
 
-/// Names what a file holds without telling it: equal for equal contents of one kind in one cluster, and nobody without the
-/// cluster's key can find out by trying. 64 hexadecimal digits.
+/// Identifies content without revealing it, as 64 hex digits. Equal for equal content of the same kind in one cluster,
+/// and cannot be brute-forced without the cluster's key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, ToSchema)]
 #[serde(transparent)]
 pub struct ContentId(String);
 
-/// A text that names no content.
+/// An invalid content id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("expected 64 hexadecimal digits")]
 pub struct ContentIdError;
 
 impl ContentId {
-    /// Of 32 bytes.
     #[must_use]
     pub fn of_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes.iter().map(|byte| format!("{byte:02x}")).collect())
     }
 
-    /// The text.
     #[must_use]
     pub fn as_str(&self) -> &str {
         &self.0
@@ -116,26 +113,25 @@ impl<'de> Deserialize<'de> for ContentId {
     }
 }
 
-/// Contents by what names them.
+/// Contents by id.
 pub type Contents = BTreeMap<ContentId, Content>;
 
-/// One secret or config of a stack, by its key there.
+/// A secret or config defined in a stack.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SharedFile {
-    /// The name in the cluster; `STACK_KEY` unless said otherwise.
+    /// The name in the cluster; defaults to `STACK_KEY`.
     #[serde(default)]
     pub name: Option<String>,
-    /// Made by hand beforehand; a deploy is refused where it is not there.
+    /// Created manually beforehand; the deploy is rejected if it does not exist.
     #[serde(default)]
     pub external: bool,
-    /// Its labels.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Docker's service templates in it (`{{.Node.Hostname}}`) are filled in for each task.
+    /// Expand Docker's service templates (`{{.Node.Hostname}}`) in it for each task.
     #[serde(default)]
     pub template: bool,
-    /// What it holds. Written by the controller that takes the deploy; for an external one by `apply`.
+    /// The content id. Set by the controller that accepts the deploy, or by `apply` for an external file.
     #[serde(default)]
     pub content: Option<ContentId>,
 }
@@ -146,15 +142,15 @@ pub struct SharedFile {
 pub struct FileReference {
     /// Its key in the stack.
     pub source: String,
-    /// Absolute, in the container.
+    /// The absolute path in the container.
     pub target: String,
-    /// Whose it is.
+    /// The owner's user id.
     #[serde(default)]
     pub uid: u32,
-    /// Which group's it is.
+    /// The owner's group id.
     #[serde(default)]
     pub gid: u32,
-    /// Its permissions.
+    /// The permission bits.
     #[serde(default = "readable")]
     pub mode: u32,
 }
@@ -167,39 +163,34 @@ const fn readable() -> u32 {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskFile {
-    /// Its kind.
     pub kind: FileKind,
-    /// Its name in the cluster, for people.
+    /// Its name in the cluster, for display.
     pub name: String,
-    /// What it holds: a task keeps what it was made with.
+    /// The content id. A task keeps the content that it was created with.
     pub content: ContentId,
-    /// Service templates in it are filled in.
+    /// Expand service templates in it.
     #[serde(default)]
     pub template: bool,
-    /// The reference.
     pub reference: FileReference,
 }
 
-/// What the files of a stack hold, by their keys there: what a deploy brings along.
+/// The contents of a stack's secrets and configs by key, as sent with a deploy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileContents {
-    /// Of its secrets.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub secrets: BTreeMap<String, Content>,
-    /// Of its configs.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub configs: BTreeMap<String, Content>,
 }
 
 impl FileContents {
-    /// There are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.secrets.is_empty() && self.configs.is_empty()
     }
 
-    /// Those of one kind.
+    /// The contents of one kind.
     #[must_use]
     pub const fn of(&self, kind: FileKind) -> &BTreeMap<String, Content> {
         match kind {
@@ -208,7 +199,7 @@ impl FileContents {
         }
     }
 
-    /// Those of one kind, to be changed.
+    /// The contents of one kind, mutably.
     pub const fn of_mut(&mut self, kind: FileKind) -> &mut BTreeMap<String, Content> {
         match kind {
             FileKind::Secret => &mut self.secrets,
@@ -222,7 +213,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_content_is_never_printed_and_survives_its_form() {
+    fn content_is_redacted_and_round_trips() {
         let content = Content(b"hunter2\0\xff".to_vec());
         assert_eq!(format!("{content:?}"), "Content(9 bytes)");
         let text = serde_json::to_string(&content).unwrap();

@@ -1,5 +1,5 @@
-//! Pure. The version of what hosts store.
+//! Pure. The on-disk format version.
 
-/// The format that this release writes: the state directory of a host, and backups of a cluster. A release reads its own format and
-/// all earlier ones. Format 1 has no mark of its version.
+/// The format that this release writes for a host's state directory and for cluster backups. A release reads its own
+/// format and all earlier ones. Format 1 has no version marker.
 pub const FORMAT: u32 = 2;

@@ -7,18 +7,19 @@ use utoipa::ToSchema;
 
 use crate::time::Timestamp;
 
-/// Tells a volume from others of the same name.
+/// Distinguishes a volume from others with the same name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeIdentity {
-    /// Random. `None` in an expectation: no host has reported it yet.
+    /// A random id. In an expectation, `None` means that no host has reported it yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// The revision of the last task, move or restore that took this copy for the volume. The copy with the highest one is the newest.
+    /// The revision of the last task, move or restore that claimed this copy. The copy with the highest generation is
+    /// the newest.
     pub generation: u64,
 }
 
 impl VolumeIdentity {
-    /// Whether this is the expected volume, or has replaced it since.
+    /// Whether this is the expected volume or a newer replacement.
     #[must_use]
     pub fn satisfies(&self, expected: &Self) -> bool {
         let is_same = expected.id.is_none() || self.id == expected.id;
@@ -31,30 +32,31 @@ impl VolumeIdentity {
 pub struct Inventory {
     /// By name.
     pub volumes: BTreeMap<String, VolumeIdentity>,
-    /// Missing because a user removed them through the Docker API.
+    /// Volumes that a user removed through the Docker API.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub removed: BTreeSet<String>,
-    /// By the name of their first volume.
+    /// Standby copies, keyed by the name of their first volume.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub standbys: BTreeMap<String, StandbyCopy>,
 }
 
-/// A copy of volumes of another host.
+/// A copy of another host's volumes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StandbyCopy {
-    /// By name, as they were at its last round.
+    /// The volumes by name, as of the last round.
     pub volumes: BTreeMap<String, VolumeIdentity>,
-    /// It is crash-consistent, and has every write before this time of the leader. `None`: it is incomplete.
+    /// The copy is crash-consistent and contains every write before this time on the leader's clock. `None` if it is
+    /// incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_at: Option<Timestamp>,
 }
 
-/// The conditions for the start of a task that is the only writer of its volumes.
+/// The preconditions for starting a task that is the only writer of its volumes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeClaim {
-    /// The host gives the task's volumes this generation.
+    /// The generation that the host assigns to the task's volumes.
     pub generation: u64,
-    /// By full name. The host never creates one of these.
+    /// The volumes that must already exist, by full name. The host never creates them.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub expected: BTreeMap<String, VolumeIdentity>,
     /// The controllers know that the volumes are on this host. Until then the container is created but not started.

@@ -1,5 +1,5 @@
-//! Pure. The types of the cluster: specifications (users), tasks and assignments (leader), reports (hosts). They have no
-//! behaviour besides parsing and printing.
+//! Pure. The cluster's data types: specifications (from users), tasks and assignments (from the leader), reports (from
+//! hosts). They have no behaviour besides parsing and printing.
 
 pub mod address_pools;
 pub mod assignment;

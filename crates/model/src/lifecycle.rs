@@ -5,50 +5,50 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What another service must have reached before tasks of a new or changed one are started.
+/// The state that a dependency must reach before a new or changed service starts its tasks.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum DependencyCondition {
     /// All its tasks have been started.
     #[default]
     Started,
-    /// All its tasks run, and are healthy where they have a health check.
+    /// All its tasks are running, and healthy if they have a health check.
     Healthy,
-    /// All its tasks have ended with exit code 0.
+    /// All its tasks have exited with code 0.
     Completed,
 }
 
-/// How a service needs another one.
+/// A dependency on another service.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Dependency {
-    /// What the other one must have reached.
+    /// The state that the dependency must reach.
     #[serde(default)]
     pub condition: DependencyCondition,
-    /// Where the other one has failed for good, this one is started all the same.
+    /// Start this service even if the dependency has failed permanently.
     #[serde(default)]
     pub optional: bool,
-    /// A deploy that replaces the tasks of the other one replaces those of this one, too.
+    /// Also replace this service's tasks when a deploy replaces those of the dependency.
     #[serde(default)]
     pub restart: bool,
 }
 
-/// A command that is run in a container beside its own.
+/// A command that runs in a container alongside its main process.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Hook {
     /// The program and its arguments.
     pub command: Vec<String>,
-    /// In place of the container's.
+    /// Overrides the container's user.
     #[serde(default)]
     pub user: Option<String>,
-    /// With all capabilities.
+    /// Run with all capabilities.
     #[serde(default)]
     pub privileged: bool,
-    /// In place of the container's.
+    /// Overrides the container's working directory.
     #[serde(default)]
     pub working_dir: Option<String>,
-    /// Added to the container's.
+    /// Added to the container's environment.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
 }

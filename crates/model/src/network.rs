@@ -1,4 +1,4 @@
-//! Pure. Overlay networks: a host's own part, and the document with all members.
+//! Pure. Overlay networks: one host's configuration, and the document with all members.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -14,28 +14,29 @@ use crate::spec::{EndpointMode, PublishedPort};
 use crate::task::Slot;
 use crate::time::{Milliseconds, Timestamp};
 
-/// A network as one host is on it: enough to make it, without anybody else there. Part of the host's assignment.
+/// One host's configuration for a network: enough to create it, without the other members. Part of the host's
+/// assignment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AssignedNetwork {
-    /// The revision that made the network: one that was removed and made again under the same name has another.
+    /// The revision that created the network, so a recreated network with the same name has a different id.
     pub id: u64,
     /// The VXLAN network identifier, 24 bits, unique in the cluster.
     pub vni: u32,
-    /// The host's own addresses with the subnets' lengths, IPv4 first: its containers' gateways.
+    /// The host's own addresses with prefix lengths, IPv4 first. They are its containers' gateways.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpNet>,
-    /// No way out of it.
+    /// The network has no external connectivity.
     pub internal: bool,
-    /// What leaves the host is encrypted.
+    /// Traffic between hosts is encrypted.
     pub encrypted: bool,
-    /// Of the containers' interfaces, in bytes; `None`: what fits between the hosts.
+    /// The MTU of the containers' interfaces in bytes. `None` derives it from the underlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
 }
 
-/// Everybody on one network: whole, with a generation. Each host on the network has it, and answers names, balances and
-/// forwards from it alone.
+/// The complete, versioned membership of one network. Every host on the network has a copy, and uses only that for DNS,
+/// load balancing and forwarding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkDocument {
@@ -43,60 +44,59 @@ pub struct NetworkDocument {
     pub name: String,
     /// As in [`AssignedNetwork::id`].
     pub id: u64,
-    /// Grows with every change to this document.
+    /// Increases with every change to this document.
     pub generation: u64,
-    /// The hosts on it.
+    /// The hosts on the network.
     pub hosts: BTreeMap<NodeId, NetworkHost>,
-    /// The tasks on it.
+    /// The tasks on the network.
     pub endpoints: BTreeMap<TaskId, NetworkEndpoint>,
-    /// The services on it.
+    /// The services on the network.
     pub services: BTreeMap<ServiceKey, NetworkService>,
-    /// The containers on it that belong to no stack, by the id that their host gave them.
+    /// The standalone containers on the network, by container id.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub guests: BTreeMap<String, NetworkGuest>,
 }
 
-/// A container on a network that belongs to no stack.
+/// A standalone container on an overlay network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkGuest {
-    /// Where it runs.
+    /// The node that runs it.
     pub node: NodeId,
-    /// Its addresses there, IPv4 first.
+    /// Its addresses on the network, IPv4 first.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
-    /// What it is called there; the first is what its addresses are called.
+    /// Its DNS names on the network. The first is used for reverse lookups.
     pub names: Vec<String>,
 }
 
-/// What a host wants for one of its containers on a network.
+/// A host's request to attach one of its containers to a network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Wish {
-    /// What it is to be called there.
+    /// The requested DNS names.
     pub names: Vec<String>,
-    /// Its address; `None`: a free one.
+    /// The requested IPv4 address. `None` allocates a free one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address: Option<Ipv4Addr>,
-    /// Its IPv6 address; `None`: the one that goes with the other.
+    /// The requested IPv6 address. `None` derives it from the IPv4 address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address6: Option<Ipv6Addr>,
 }
 
-/// All containers of a host that belong to no stack and are, or shall be, on networks between hosts: by network and
-/// container.
+/// All of a host's standalone containers that are or should be on overlay networks, by network and container.
 pub type GuestWishes = BTreeMap<String, BTreeMap<String, Wish>>;
 
-/// What a host hears of one of them.
+/// The response to one attachment request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum GuestAnswer {
-    /// It has these, IPv4 first.
+    /// The allocated addresses, IPv4 first.
     #[schema(value_type = Vec<String>)]
     Addresses(Vec<IpAddr>),
-    /// It cannot be there: why.
+    /// The request was rejected for this reason.
     Refused(String),
 }
 
@@ -104,29 +104,29 @@ pub enum GuestAnswer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkHost {
-    /// Where the host is, between hosts.
+    /// The host's underlay address.
     #[schema(value_type = String)]
     pub underlay: IpAddr,
     /// Its own addresses on the network.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
-    /// What a packet from it may have between hosts, in bytes; `None`: it does not know.
+    /// The host's underlay MTU in bytes, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// By which keys to send to it, the first before the others. Only of an encrypted network.
+    /// The keys for sending to this host, preferred one first. Set only for encrypted networks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub keys: Vec<TunnelKey>,
 }
 
-/// Whether a task is sent anything new.
+/// Whether a task receives new connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointState {
-    /// It does not serve yet, or not now.
+    /// It is not ready to serve traffic.
     NotReady,
-    /// It serves.
+    /// It serves traffic.
     Serving,
-    /// It will end: what it has it keeps, nothing new is sent to it.
+    /// It is about to stop: existing connections continue, but it receives no new ones.
     Draining,
 }
 
@@ -134,18 +134,18 @@ pub enum EndpointState {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkEndpoint {
-    /// Whose replica it is.
+    /// The service that the task belongs to.
     pub service: ServiceKey,
-    /// The slot.
     pub slot: Slot,
-    /// Where it runs.
+    /// The node that runs it.
     pub node: NodeId,
-    /// Its addresses there, IPv4 first.
+    /// Its addresses on the network, IPv4 first.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
-    /// Whether it is sent anything new.
+    /// Whether it receives new connections.
     pub state: EndpointState,
-    /// Further names of its own. Told only to networks all of whose hosts know it ([`crate::node::TASK_NAMES`]).
+    /// Additional DNS names of this task. Set only if all hosts on the network support it
+    /// ([`crate::node::TASK_NAMES`]).
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub names: Vec<String>,
 }
@@ -154,39 +154,39 @@ pub struct NetworkEndpoint {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkService {
-    /// Its virtual addresses there, IPv4 first; it has them in every endpoint mode.
+    /// Its VIPs on the network, IPv4 first. They are allocated in every endpoint mode.
     #[schema(value_type = Vec<String>)]
     pub addresses: Vec<IpAddr>,
-    /// What its own name means.
+    /// What its name resolves to.
     pub endpoint_mode: EndpointMode,
-    /// Whether one client, by its address, is sent to the same task as long as that serves.
+    /// Whether a client address sticks to one task while that task is ready.
     #[serde(default, skip_serializing_if = "crate::spec::is_false")]
     pub sticky: bool,
-    /// Its names there: the key in the stack file and its aliases.
+    /// Its DNS names on the network: the key in the stack file and its aliases.
     pub names: BTreeSet<String>,
-    /// What is published of it by way of this network: in mode `ingress` by every host, in mode `host` by each of its own
-    /// task.
+    /// The ports published through this network: by every host in `ingress` mode, and by each task's own host in `host`
+    /// mode.
     #[serde(default)]
     pub published: Vec<PublishedPort>,
 }
 
-/// A task that shall end, while hosts may still send it something new.
+/// The state of a task that should stop but may still receive new connections from some hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Draining {
-    /// What the networks' documents say from this revision on does not send it anything new.
+    /// Network documents from this revision on send it no new connections.
     pub revision: u64,
-    /// When it began, by the cluster's time.
+    /// When draining began, in cluster time.
     pub since: Timestamp,
 }
 
 impl Draining {
-    /// A host that has not acknowledged by then is not waited for.
+    /// The maximum time to wait for hosts to acknowledge.
     pub const LONGEST: Milliseconds = Milliseconds::from_seconds(10);
 }
 
 impl NetworkDocument {
-    /// The addresses of the service's tasks that serve, in the order of the tasks' ids.
+    /// The service's ready endpoints, ordered by task id.
     pub fn serving<'a>(&'a self, service: &'a ServiceKey) -> impl Iterator<Item = &'a NetworkEndpoint> {
         self.endpoints
             .values()

@@ -16,14 +16,14 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NodeRole {
-    /// Runs tasks and holds a copy of the cluster's state.
+    /// Runs tasks and stores a replica of the cluster state.
     Controller,
     /// Runs tasks.
     Worker,
 }
 
 impl NodeRole {
-    /// As people write it and as `node.role` matches it.
+    /// The spelling used on the command line and in `node.role` constraints.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -33,21 +33,21 @@ impl NodeRole {
     }
 }
 
-/// Whether new tasks may be placed on a node. Written by the user.
+/// Whether new tasks may be scheduled on a node. Set by the user.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Availability {
-    /// Takes tasks.
+    /// Accepts tasks.
     #[default]
     Active,
-    /// Takes no new tasks; those that it has stay.
+    /// Accepts no new tasks; existing ones keep running.
     Pause,
-    /// Takes no new tasks; those that it has are moved away.
+    /// Accepts no new tasks; existing ones are moved to other nodes.
     Drain,
 }
 
 impl Availability {
-    /// As people write it.
+    /// The user-facing spelling.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -58,144 +58,147 @@ impl Availability {
     }
 }
 
-/// Whether the leader hears from a node. Written by the leader's liveness watch.
+/// Whether the leader receives a node's heartbeats. Set by the leader's liveness monitor.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Readiness {
-    /// It reports in time.
+    /// Its heartbeats arrive on time.
     Ready,
-    /// It joined and was not heard yet, or is not heard any more.
+    /// It has sent no heartbeat since joining, or its heartbeats have stopped.
     #[default]
     Down,
 }
 
-/// The first [`NodeDescription::protocol`] whose nodes prepare a task before the one that it replaces is stopped.
+/// The first [`NodeDescription::protocol`] in which nodes prepare a task before its predecessor is stopped.
 pub const PREPARES: u32 = 1;
-/// The first one whose controllers know how to restart services.
+/// The first protocol in which controllers can restart services.
 pub const RESTARTS: u32 = 2;
-/// The first one whose nodes know further names of single tasks on a network.
+/// The first protocol in which nodes support additional per-task DNS names.
 pub const TASK_NAMES: u32 = 3;
-/// The first one whose controllers know how to give up the data of volumes.
+/// The first protocol in which controllers can discard the data of volumes.
 pub const FORGETS_VOLUMES: u32 = 4;
-/// The first one whose nodes keep copies of the cluster's images, and whose controllers know them.
+/// The first protocol in which nodes store copies of the cluster's images, and controllers track them.
 pub const KEEPS_IMAGES: u32 = 5;
-/// The first one whose nodes and controllers move volumes.
+/// The first protocol in which nodes and controllers can move volumes.
 pub const MOVES_VOLUMES: u32 = 6;
-/// The first one whose hosts end their membership when they are removed.
+/// The first protocol in which hosts leave the cluster when they are removed.
 pub const LEAVES: u32 = 6;
-/// The first one whose hosts let operators into their tasks.
+/// The first protocol in which hosts give operators access to their tasks.
 pub const OPENS_TASKS: u32 = 7;
-/// The first one whose controllers know jobs and keep the history of stacks.
+/// The first protocol in which controllers support jobs and keep stack history.
 pub const RUNS_JOBS: u32 = 7;
-/// The first one whose controllers change single services, pause nodes and label files.
+/// The first protocol in which controllers can edit single services, pause nodes, and label secrets and configs.
 pub const EDITS: u32 = 7;
-/// The first one whose nodes keep shipped files in the volumes of relative mounts.
+/// The first protocol in which nodes store shipped files in the volumes of relative mounts.
 pub const SHIPS_FILES: u32 = 8;
-/// The first one whose nodes change their role.
+/// The first protocol in which nodes can change their role.
 pub const CHANGES_ROLES: u32 = 7;
-/// The first one whose controllers know address pools and the platforms of a service, and stamp an edit that changes nothing.
+/// The first protocol in which controllers support address pools and service platforms, and bump the version on a no-op
+/// edit.
 pub const SWARM_OPTIONS: u32 = 8;
-/// The first one whose nodes report their volumes, check them before a start, and report their tasks after a restore.
+/// The first protocol in which nodes report their volumes, check them before a start, and report their tasks after a
+/// restore.
 pub const REPORTS_VOLUMES: u32 = 9;
-/// The first one whose nodes encrypt, list and read backups, and run commands around them.
+/// The first protocol in which nodes encrypt, list and read backups, and run backup hooks.
 pub const READS_BACKUPS: u32 = 9;
-/// The first one whose controllers keep the images of a stack's history, and remove no more images than they are told to.
+/// The first protocol in which controllers keep the images of a stack's history, and remove only the images that were
+/// requested.
 pub const KEEPS_HISTORY_IMAGES: u32 = 9;
-/// The first one whose nodes copy volumes by changed blocks, for moves and standby copies.
+/// The first protocol in which nodes copy volumes by changed blocks, for moves and standby copies.
 pub const COPIES_BLOCKS: u32 = 9;
 /// The [`NodeDescription::protocol`] of this release.
 pub const PROTOCOL: u32 = 9;
 
-/// What a node says of itself when it registers. Written by its agent.
+/// The properties that a node reports when it registers. Set by its agent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeDescription {
-    /// The host's own name.
     pub hostname: String,
     /// `linux`.
     pub operating_system: String,
-    /// As OCI images name it: `amd64`, `arm64`.
+    /// The OCI architecture name, such as `amd64` or `arm64`.
     pub architecture: String,
     /// The kernel's release.
     pub kernel: String,
     /// The version of `stackd`.
     pub version: String,
-    /// Processors, in thousandths of one.
+    /// CPU capacity, in millicores.
     pub cpu_millis: u64,
     /// Memory, in bytes.
     pub memory_bytes: u64,
-    /// What the host reaches otherwise than by the networks between hosts: its own subnets and routes, but no default
-    /// route. A network's subnet must not meet one.
+    /// The host's own subnets and routes, excluding overlay networks and the default route. A network's subnet must not
+    /// overlap them.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub routes: Vec<IpNet>,
     /// Labels from the host's own configuration file (`engine.labels.*`).
     #[serde(default)]
     pub engine_labels: BTreeMap<String, String>,
-    /// What a packet may have between it and the other hosts, in bytes; `None`: it does not know.
+    /// The underlay MTU in bytes, if known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// The newest forms of assignments and log entries that its daemon reads. The leader uses none that a node does not know.
+    /// The newest version of assignments and log entries that its daemon can read. The leader uses no feature that a
+    /// node does not support.
     #[serde(default)]
     pub protocol: u32,
-    /// The port of the registry that it offers.
+    /// The port of the registry that it serves.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub registry: Option<u16>,
     /// The DNS names and addresses in the `registry_certificate` of its configuration.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub registry_names: Vec<String>,
-    /// How it takes part in encrypted networks; `None`: it has not said so yet.
+    /// Its keys for encrypted networks. `None` if it has not announced them yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encryption: Option<NodeEncryption>,
 }
 
-/// How a host takes part in encrypted networks, as it says itself.
+/// A host's announcement of its keys for encrypted networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NodeEncryption {
-    /// Grows with every change of the keys.
+    /// Increases with every key change.
     pub announcement: u64,
-    /// The keys by which others may send to it, at most two: the first is the one to use. The other one is going, or coming.
+    /// At most two keys for sending to this host. The first is current; the other is being rotated in or out.
     pub keys: Vec<TunnelKey>,
-    /// Why it has none.
+    /// Why the host has no keys.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub unable: Option<String>,
 }
 
-/// A key by which others send to a host.
+/// A key that other hosts use to send to a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TunnelKey {
-    /// Of WireGuard: 32 bytes in base64.
+    /// The WireGuard public key: 32 bytes in base64.
     pub public_key: String,
-    /// The UDP port that it is listened for on.
+    /// The UDP listen port for this key.
     pub port: u16,
 }
 
 /// One host of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Node {
-    /// Drawn by the node when it joined.
+    /// Generated by the node when it joined.
     pub id: NodeId,
-    /// Unique among the nodes; the hostname, with a number where that is taken.
+    /// The hostname, with a numeric suffix if needed to make it unique.
     pub name: String,
-    /// Where its `stackd` listens. Data, not identity: it may change.
+    /// The address that its `stackd` listens on. It can change and does not identify the node.
     pub address: SocketAddr,
-    /// Chosen at join. The user can change it, and the host follows.
+    /// Chosen at join. The user can change it, and the host then switches roles.
     pub role: NodeRole,
-    /// Written by the user.
+    /// Set by the user.
     #[serde(default)]
     pub availability: Availability,
-    /// Written by the leader.
+    /// Set by the leader.
     #[serde(default)]
     pub readiness: Readiness,
     /// When `readiness` last changed.
     pub readiness_since: Timestamp,
-    /// Written by the user (`node.labels.*`).
+    /// Set by the user (`node.labels.*`).
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Written by the agent.
+    /// Set by the agent.
     pub description: NodeDescription,
-    /// The revision as of which everything that its networks' documents say is in force on it. Written by the agent.
+    /// The revision up to which it has applied all its network documents. Set by the agent.
     #[serde(default)]
     pub networks_applied: u64,
     /// The revision at which it last announced keys for encrypted networks.
@@ -206,7 +209,7 @@ pub struct Node {
     /// The last change of its role, availability or labels.
     #[serde(default, skip_serializing_if = "Stamp::is_unknown")]
     pub stamp: Stamp,
-    /// The user's request that last changed its availability.
+    /// The user request that last changed its availability.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
 }

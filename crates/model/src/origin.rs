@@ -5,24 +5,24 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// The place that a stack was deployed from. Written by the client.
+/// Where a stack was deployed from. Set by the client.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Origin {
-    /// The name of the computer.
+    /// The client machine's hostname.
     pub host: String,
     /// The absolute path of the project's directory.
     pub directory: String,
-    /// The version-controlled project, the same in every checkout: the address of its repository without user and password,
-    /// `#` and the directory within it. `None`: the directory is in no checkout, or the repository has no address.
+    /// Identifies the project across checkouts: the repository URL without user and password, `#`, and the directory
+    /// within it. `None` if the directory is not in a checkout, or the repository has no remote.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub project: Option<String>,
-    /// The stack has its name from the directory, and not from `--name`, `name:` or a variable.
+    /// The stack is named after the directory, not by `--name`, `name:` or a variable.
     #[serde(default)]
     pub names_stack: bool,
 }
 
 impl Origin {
-    /// Whether both are one project: checkouts of one repository, or one directory of one computer.
+    /// Whether both are the same project: checkouts of one repository, or the same directory on the same machine.
     #[must_use]
     pub fn is_same_project(&self, other: &Self) -> bool {
         match (&self.project, &other.project) {
@@ -33,7 +33,7 @@ impl Origin {
 }
 
 impl fmt::Display for Origin {
-    /// `HOST:/DIRECTORY`, as `scp` writes it.
+    /// Formats as `HOST:/DIRECTORY`, like `scp`.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(formatter, "{}:{}", self.host, self.directory)
     }

@@ -1,35 +1,30 @@
-//! Pure. Docker's service templates, such as `{{.Node.Hostname}}` and `{{.Task.Slot}}`, filled in for each task.
+//! Pure. Docker's service templates, such as `{{.Node.Hostname}}` and `{{.Task.Slot}}`, expanded for each task.
 
 use std::collections::BTreeMap;
 
 use crate::swarm::service_name;
 use crate::{NodeId, ServiceKey, Slot, TaskId};
 
-/// A task, as the placeholders in its specification may name it.
+/// The values for the placeholders in a task's specification.
 #[derive(Debug, Clone, Copy)]
 pub struct Placeholders<'a> {
-    /// The task.
     pub task: TaskId,
-    /// Whose replica it is.
     pub service: &'a ServiceKey,
     /// The labels of its container.
     pub labels: &'a BTreeMap<String, String>,
-    /// The slot.
     pub slot: Slot,
-    /// Where it runs.
     pub node: NodeId,
-    /// The node's own name.
     pub node_name: &'a str,
 }
 
 impl Placeholders<'_> {
-    /// The text with every placeholder that is known replaced; others stay as they are.
+    /// Replaces every known placeholder and leaves others unchanged.
     #[must_use]
     pub fn fill(&self, text: &str) -> String {
         Self::replace(text, |name| self.value(name))
     }
 
-    /// The same for a secret or config, which can also have `{{ env "NAME" }}`. As in Swarm, an unset variable is empty.
+    /// Expands a secret or config, which can also use `{{ env "NAME" }}`. As in Swarm, an unset variable is empty.
     #[must_use]
     pub fn fill_file(&self, text: &str, environment: &BTreeMap<String, String>) -> String {
         let variable = |name: &str| environment.get(name).map(|value| self.fill(value)).unwrap_or_default();
@@ -63,7 +58,7 @@ impl Placeholders<'_> {
         filled
     }
 
-    /// What the task's container is called on its host: `shop_web.1.` and the task's id.
+    /// The task's container name: `shop_web.1.` followed by the task id.
     #[must_use]
     pub fn task_name(&self) -> String {
         let (service, task) = (service_name(self.service, self.labels), self.task);
@@ -78,7 +73,7 @@ impl Placeholders<'_> {
         Some(match name {
             ".Service.Name" => service_name(key, self.labels),
             ".Service.ID" => key.to_string(),
-            // The label by which Docker's own deployer tells the name of the stack.
+            // The label in which `docker stack deploy` stores the stack name.
             r#"index .Service.Labels "com.docker.stack.namespace""# => key.stack.to_string(),
             ".Node.ID" => self.node.to_string(),
             ".Node.Hostname" => self.node_name.to_owned(),

@@ -14,41 +14,41 @@ use crate::network::NetworkService;
 use crate::task::Phase;
 use crate::time::Timestamp;
 
-/// What a host saw of one task.
+/// The observed state of one task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskStatus {
     /// Only moves forward.
     pub phase: Phase,
-    /// The container runs, and is healthy where it has a health check.
+    /// The container is running, and healthy if it has a health check.
     pub ready: bool,
-    /// `None`: no health check, or not running.
+    /// `None` if there is no health check or the container is not running.
     #[serde(default)]
     pub health: Option<Health>,
-    /// How often the container was started again within this task.
+    /// The container's restart count within this task.
     #[serde(default)]
     pub restarts: u32,
-    /// Why it is not further: the last failure, what is waited for, when it is tried again. For people.
+    /// A human-readable reason why it is not progressing: the last failure, what it is waiting for, or when it retries.
     #[serde(default)]
     pub message: Option<String>,
-    /// Of the container's last end; 128 + signal where a signal ended it.
+    /// The container's last exit code; 128 + signal if it was killed by a signal.
     #[serde(default)]
     pub exit_code: Option<i32>,
-    /// The last end was the kernel's out-of-memory killer's doing.
+    /// The last exit was caused by the OOM killer.
     #[serde(default)]
     pub out_of_memory: bool,
-    /// How the container ended before it was started again. For people.
+    /// A human-readable description of how the container exited before its last restart.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_end: Option<String>,
     /// The engine's id of its container.
     #[serde(default)]
     pub container: Option<String>,
-    /// The container's first process, in the host's process namespace.
+    /// The pid of the container's main process in the host's pid namespace.
     #[serde(default)]
     pub pid: Option<u32>,
-    /// Its images are on the host: a held task can start at once.
+    /// Its images are on the host, so a held task can start immediately.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub prepared: bool,
-    /// Its images could not be fetched, several times in a row.
+    /// Pulling its images failed several times in a row.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lacks_image: bool,
     /// The full names of its relative mounts' volumes that a container on this host has written to.
@@ -62,7 +62,7 @@ pub struct TaskStatus {
 }
 
 impl TaskStatus {
-    /// What a task has before its node has said anything.
+    /// The initial status, before the node has reported anything.
     #[must_use]
     pub const fn assigned(now: Timestamp) -> Self {
         Self {
@@ -85,29 +85,29 @@ impl TaskStatus {
     }
 }
 
-/// What a host says of all its tasks.
+/// A host's status report for its tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Report {
-    /// Who says it; checked against the certificate.
+    /// The reporting node; verified against its certificate.
     pub node: NodeId,
-    /// The assignment that it speaks of.
+    /// The generation of the assignment that the report refers to.
     pub generation: u64,
-    /// Every task that it has, or only those that changed since its last accepted report.
+    /// All its tasks, or only those that changed since its last accepted report.
     pub tasks: BTreeMap<TaskId, TaskStatus>,
     /// Sent only for an assignment with [`crate::Assignment::kept_volumes`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inventory: Option<Inventory>,
 }
 
-/// What a host did before it heard of a restore of the cluster.
+/// A host's state from before it learned of a cluster restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HostState {
-    /// Its last one, without secrets and registry credentials.
+    /// Its last assignment, without secrets and registry credentials.
     pub assignment: Assignment,
     /// The services on each of its networks, by the network's full name.
     pub services: BTreeMap<String, BTreeMap<ServiceKey, NetworkService>>,
-    /// With its inventory.
+    /// Its full report, including the inventory.
     pub report: Report,
 }

@@ -1,4 +1,4 @@
-//! Pure. Times by cron patterns, in UTC.
+//! Pure. Cron schedules, in UTC.
 
 use std::str::FromStr;
 
@@ -12,9 +12,12 @@ use crate::Timestamp;
 #[derive(Debug, Clone)]
 pub struct Schedule(Cron);
 
-/// Why a text is no schedule.
+/// An invalid cron pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{text}` is no cron pattern: expected minute, hour, day of the month, month and weekday, as in `0 3 * * *`")]
+#[error(
+    "`{text}` is not a valid cron pattern: expected minute, hour, day of the month, month and weekday, as in `0 3 \
+     * * *`"
+)]
 pub struct ScheduleError {
     text: String,
 }
@@ -37,20 +40,20 @@ fn timestamp(time: &DateTime<Utc>) -> Option<Timestamp> {
 }
 
 impl Schedule {
-    /// The last time until now, now included.
+    /// The latest scheduled time at or before `now`.
     #[must_use]
     pub fn last(&self, now: Timestamp) -> Option<Timestamp> {
         timestamp(&self.0.find_previous_occurrence(&utc(now)?, true).ok()?)
     }
 
-    /// The next time after now.
+    /// The first scheduled time after `now`.
     #[must_use]
     pub fn next(&self, now: Timestamp) -> Option<Timestamp> {
         timestamp(&self.0.find_next_occurrence(&utc(now)?, false).ok()?)
     }
 }
 
-/// A time as it is in the names of backups: `20261223T030000Z`. Names in order are times in order.
+/// Formats a time for backup names, such as `20261223T030000Z`. These sort chronologically.
 #[must_use]
 pub fn stamp(time: Timestamp) -> String {
     utc(time).map_or_else(|| time.0.to_string(), |time| time.format("%Y%m%dT%H%M%SZ").to_string())
@@ -88,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn other_texts_are_refused_with_an_example() {
+    fn invalid_patterns_are_rejected_with_an_example() {
         for text in ["", "daily", "61 * * * *", "* * * * * *", "0 3 * *"] {
             let error = text.parse::<Schedule>().expect_err(text).to_string();
             assert!(error.contains("`0 3 * * *`"), "{error}");

@@ -8,18 +8,18 @@ use utoipa::ToSchema;
 
 /// The repository with the images of shipped files. It has no tags, and the registry does not serve it.
 pub const REPOSITORY: &str = "stack.internal/files";
-/// A mount of a single file is a directory with one file of this name.
+/// A single-file mount is stored as a directory with one file of this name.
 pub const SINGLE_FILE: &str = ".stack-file";
-/// The most entries of one mount.
+/// The maximum number of entries in one mount.
 pub const MAX_ENTRIES: usize = 100_000;
-/// The most bytes of a request with a listing.
+/// The maximum size in bytes of a request with a listing.
 pub const MAX_LISTING_BYTES: usize = 64 << 20;
 
-/// A path of the client that a service mounts. A named volume backs it.
+/// A client path that a service mounts, backed by a named volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RelativeMount {
-    /// Normalised: `./data`, `../conf`, `~/keys`.
+    /// The normalised path: `./data`, `../conf`, `~/keys`.
     pub source: String,
     /// A service of the stack mounts it without `:ro`.
     pub writable: bool,
@@ -33,7 +33,7 @@ pub struct RelativeMount {
 pub enum Shipment {
     /// The path does not exist on the client.
     Missing,
-    /// The client has not uploaded them yet. Controllers refuse this.
+    /// The client has not uploaded them yet. Controllers reject this state.
     Pending,
     /// They are in the cluster's image store.
     Uploaded(ShippedFiles),
@@ -43,11 +43,12 @@ pub enum Shipment {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ShippedFiles {
-    /// The digest of the [`Listing`]. It has no times and owners, so all checkouts of a project agree on it.
+    /// The digest of the [`Listing`]. It excludes timestamps and owners, so it is the same for all checkouts of a
+    /// project.
     pub listing: Digest,
     /// The manifest of the image with the content.
     pub image: Digest,
-    /// There are only directories and files like `.gitkeep`.
+    /// It contains only directories and files like `.gitkeep`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub placeholder: bool,
 }
@@ -62,8 +63,8 @@ impl RelativeMount {
         }
     }
 
-    /// A writable directory with nothing to read exists for data, so it binds its task from the start. Other mounts bind it once
-    /// a host reports a write.
+    /// Whether this is an empty writable directory, which is assumed to be for data and pins its task from the start.
+    /// Other mounts pin it once a host reports a write.
     #[must_use]
     pub fn is_for_data(&self) -> bool {
         self.writable && self.shipped().is_none_or(|files| files.placeholder)
@@ -88,15 +89,15 @@ pub enum Entry {
         mode: u32,
         /// In bytes.
         size: u64,
-        /// Of the content.
+        /// The digest of the content.
         digest: Digest,
     },
     /// A symbolic link.
     Symlink {
-        /// As it is written; never resolved outside of a container.
+        /// The literal link target; never resolved outside a container.
         target: String,
     },
-    /// Found in a volume, and different from all shipped versions. Clients never send it.
+    /// An entry in a volume that differs from all shipped versions. Clients never send it.
     Other,
 }
 
@@ -105,7 +106,6 @@ pub enum Entry {
 pub struct Conflict {
     /// As in the [`Listing`].
     pub path: String,
-    /// The cause.
     pub kind: ConflictKind,
 }
 
@@ -115,11 +115,11 @@ pub struct Conflict {
 pub enum ConflictKind {
     /// The client changed or removed a file that a container has changed.
     Modified,
-    /// The client added a file where a container has created another one.
+    /// The client added a file at a path where a container has created one.
     Created,
     /// The file or directory holds a database, whose files are only consistent together.
     Database,
-    /// A writable directory is empty on the client, as in a fresh checkout. The files of earlier deploys stay.
+    /// A writable directory is empty on the client, as in a fresh checkout. The files from earlier deploys are kept.
     Emptied,
     /// The mount is a file on one side and a directory on the other.
     Type,

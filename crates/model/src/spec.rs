@@ -26,7 +26,7 @@ use crate::shipping::RelativeMount;
 use crate::task::Slot;
 use crate::time::Milliseconds;
 
-/// One application: services, the volumes and the networks that they share.
+/// One application: its services and the volumes and networks that they share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct StackSpec {
@@ -34,7 +34,7 @@ pub struct StackSpec {
     pub name: StackName,
     /// By their keys in the stack file.
     pub services: BTreeMap<ServiceName, ServiceSpec>,
-    /// By their keys in the stack file. A service on no network of its own is on `default`.
+    /// By their keys in the stack file. A service that lists no network is attached to `default`.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkSpec>,
     /// By their keys in the stack file.
@@ -66,7 +66,7 @@ impl StackSpec {
         self.services.values().flat_map(|service| &service.container.relative_mounts)
     }
 
-    /// Its secrets or its configs.
+    /// The secrets or configs, depending on `kind`.
     #[must_use]
     pub const fn files(&self, kind: FileKind) -> &BTreeMap<String, SharedFile> {
         match kind {
@@ -75,7 +75,7 @@ impl StackSpec {
         }
     }
 
-    /// Its secrets or its configs, to be changed.
+    /// The secrets or configs, mutably.
     pub const fn files_mut(&mut self, kind: FileKind) -> &mut BTreeMap<String, SharedFile> {
         match kind {
             FileKind::Secret => &mut self.secrets,
@@ -90,36 +90,36 @@ impl StackSpec {
 pub struct ServiceSpec {
     /// What each of its tasks runs.
     pub container: ContainerSpec,
-    /// How many tasks.
+    /// Determines the number of tasks.
     pub mode: ServiceMode,
-    /// Where they may run.
+    /// Where its tasks may run.
     #[serde(default)]
     pub placement: Placement,
-    /// What each may use, and what is kept free for it.
+    /// The limits and reservations of each task.
     #[serde(default)]
     pub resources: Resources,
-    /// What the agent does when the container ends.
+    /// What the agent does when the container exits.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// How a changed spec reaches the tasks.
+    /// How spec changes are rolled out.
     #[serde(default)]
     pub update: UpdatePolicy,
-    /// How a failed update is undone; `None`: as `update` says.
+    /// How a failed update is rolled back. `None` uses `update`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback: Option<UpdatePolicy>,
-    /// The services of the stack that it needs.
+    /// The services in the stack that it depends on.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub depends_on: BTreeMap<ServiceName, Dependency>,
     /// Ports that the hosts publish.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,
-    /// The networks of the stack that its tasks are on, by key.
+    /// The stack networks that its tasks are attached to, by key.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkAttachment>,
     /// How its name is resolved on its networks.
     #[serde(default)]
     pub endpoint_mode: EndpointMode,
-    /// Whether one client, by its address, is sent to the same task as long as that serves.
+    /// Whether a client address sticks to one task while that task is ready.
     #[serde(default, skip_serializing_if = "is_false")]
     pub sticky: bool,
     /// Labels of the service itself (`deploy.labels`).
@@ -131,10 +131,10 @@ pub struct ServiceSpec {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EndpointMode {
-    /// To one virtual address, balanced over the tasks that serve.
+    /// To one VIP, load-balanced across the ready tasks.
     #[default]
     Vip,
-    /// To the addresses of the tasks that serve.
+    /// To the addresses of the ready tasks.
     Dnsrr,
 }
 
@@ -142,7 +142,7 @@ pub enum EndpointMode {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ServiceMode {
-    /// A number of tasks, wherever they fit.
+    /// A fixed number of tasks, on any nodes that fit.
     Replicated {
         /// May be zero.
         replicas: u32,
@@ -151,9 +151,9 @@ pub enum ServiceMode {
     Global,
     /// A job: each of its tasks runs until it succeeds.
     ReplicatedJob {
-        /// The number of tasks that have to succeed.
+        /// The number of tasks that must succeed.
         total_completions: u32,
-        /// At most so many run at once; 0 is all of them.
+        /// The maximum number of concurrent tasks; 0 means unlimited.
         max_concurrent: u32,
     },
     /// A job: one task runs until it succeeds on every node that the constraints allow.
@@ -161,16 +161,16 @@ pub enum ServiceMode {
 }
 
 impl ServiceMode {
-    /// The most replicas of one service: each is a task that every controller keeps.
+    /// The maximum replica count of a service, because every controller stores every task.
     pub const MOST_REPLICAS: u32 = 10_000;
 
-    /// Its tasks are expected to end.
+    /// Whether its tasks are expected to exit.
     #[must_use]
     pub const fn is_job(self) -> bool {
         matches!(self, Self::ReplicatedJob { .. } | Self::GlobalJob)
     }
 
-    /// The number of its slots. `None`: one for each node.
+    /// The number of slots, or `None` if there is one per node.
     #[must_use]
     pub const fn slots(self) -> Option<u32> {
         match self {
@@ -180,7 +180,7 @@ impl ServiceMode {
         }
     }
 
-    /// The same service with another number of slots; `None`: its number depends on the nodes.
+    /// The same mode with a different number of slots, or `None` if the number depends on the nodes.
     #[must_use]
     pub const fn with_slots(self, slots: u32) -> Option<Self> {
         match self {
@@ -192,7 +192,7 @@ impl ServiceMode {
         }
     }
 
-    /// As stack files write it.
+    /// The spelling used in stack files.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -211,13 +211,13 @@ pub struct Placement {
     /// All must hold.
     #[serde(default)]
     pub constraints: Vec<Constraint>,
-    /// Spread evenly over the values of these node attributes, the first one first (`node.labels.zone`).
+    /// Node attributes to spread tasks evenly over, in order of priority (`node.labels.zone`).
     #[serde(default)]
     pub spread: Vec<String>,
-    /// At most so many tasks of the service on one node.
+    /// The maximum number of the service's tasks on one node.
     #[serde(default)]
     pub max_replicas_per_node: Option<u32>,
-    /// The node must have one of these; empty: any node. Written by Docker's clients.
+    /// The node must have one of these platforms; empty allows any. Set by Docker clients.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub platforms: Vec<crate::swarm::Platform>,
 }
@@ -231,44 +231,44 @@ pub struct Constraint {
     pub attribute: String,
     /// True: must be equal. False: must differ.
     pub equal: bool,
-    /// Compared without regard to case, as Swarm does.
+    /// Compared case-insensitively, as in Swarm.
     pub value: String,
 }
 
-/// What each task may use, and what is kept free for it.
+/// The limits and reservations of each task.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Resources {
-    /// Processors that it may use, in thousandths of one.
+    /// The CPU limit, in millicores.
     #[serde(default)]
     pub cpu_limit_millis: Option<u64>,
-    /// Memory that it may use, in bytes.
+    /// The memory limit, in bytes.
     #[serde(default)]
     pub memory_limit_bytes: Option<u64>,
-    /// Processes and threads that it may have.
+    /// The maximum number of processes and threads.
     #[serde(default)]
     pub pids_limit: Option<u64>,
-    /// Processors that its node keeps free for it, in thousandths of one.
+    /// The CPU reservation, in millicores.
     #[serde(default)]
     pub cpu_reservation_millis: u64,
-    /// Memory that its node keeps free for it, in bytes.
+    /// The memory reservation, in bytes.
     #[serde(default)]
     pub memory_reservation_bytes: u64,
 }
 
-/// What the agent does when a container ends.
+/// What the agent does when a container exits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestartPolicy {
-    /// After which ends it is started again.
+    /// Which exits trigger a restart.
     pub condition: RestartCondition,
-    /// The least time between an end and the next start. `None`: at once, then growing (100 ms doubling to 60 s).
+    /// The minimum delay before a restart. `None` restarts immediately, then backs off (100 ms doubling to 60 s).
     #[serde(default)]
     pub delay: Option<Milliseconds>,
-    /// The number of restarts within `window` after which the task has failed. `None`: no limit.
+    /// The task fails after this many restarts within `window`. `None` means no limit.
     #[serde(default)]
     pub max_attempts: Option<u32>,
-    /// `None`: all restarts of the task count. Docker's meaning: attempts are counted in this time.
+    /// The period in which attempts are counted, as in Docker. `None` counts all restarts of the task.
     #[serde(default)]
     pub window: Option<Milliseconds>,
 }
@@ -279,38 +279,38 @@ impl Default for RestartPolicy {
     }
 }
 
-/// After which ends a container is started again.
+/// Which exits trigger a container restart.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum RestartCondition {
     /// Never.
     None,
-    /// After an exit code other than 0, a signal, or an unhealthy verdict.
+    /// After a non-zero exit code, a signal, or becoming unhealthy.
     OnFailure,
     /// Always.
     #[default]
     Any,
 }
 
-/// How a changed spec reaches the tasks.
+/// How spec changes are rolled out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdatePolicy {
-    /// The number of tasks that are replaced at once; 0 is all of them.
+    /// The number of tasks replaced at once; 0 means all.
     pub parallelism: u32,
-    /// Between one batch and the next.
+    /// The delay between batches.
     #[serde(default)]
     pub delay: Milliseconds,
-    /// Which of the old and the new task comes first.
+    /// Whether the old task stops before or after the new one starts.
     #[serde(default)]
     pub order: UpdateOrder,
     /// What happens when more than `max_failure_ratio_permille` of the new tasks fail.
     #[serde(default)]
     pub failure_action: FailureAction,
-    /// A new task that fails within this time after it was ready counts as failed.
+    /// A new task that fails within this time after becoming ready counts as an update failure.
     #[serde(default = "default_monitor")]
     pub monitor: Milliseconds,
-    /// In thousandths, so that it compares exactly.
+    /// The tolerated failure ratio, in thousandths so that it compares exactly.
     #[serde(default)]
     pub max_failure_ratio_permille: u32,
 }
@@ -332,14 +332,14 @@ impl Default for UpdatePolicy {
     }
 }
 
-/// Which of the old and the new task comes first.
+/// Whether the old task stops before or after the new one starts.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateOrder {
-    /// The old one ends, then the new one starts.
+    /// Stop the old task, then start the new one.
     #[default]
     StopFirst,
-    /// The new one is ready, then the old one ends.
+    /// Stop the old task once the new one is ready.
     StartFirst,
 }
 
@@ -347,12 +347,12 @@ pub enum UpdateOrder {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum FailureAction {
-    /// The update stops where it is.
+    /// Pause the update.
     #[default]
     Pause,
-    /// The update goes on.
+    /// Continue the update.
     Continue,
-    /// The service returns to the spec it had before.
+    /// Roll back to the previous spec.
     Rollback,
 }
 
@@ -360,10 +360,10 @@ pub enum FailureAction {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct VolumeSpec {
-    /// The name on the hosts; `STACK_KEY` unless said otherwise.
+    /// The name on the hosts; defaults to `STACK_KEY`.
     #[serde(default)]
     pub name: Option<String>,
-    /// `None`: `local`.
+    /// Defaults to `local`.
     #[serde(default)]
     pub driver: Option<String>,
     /// The driver's options.
@@ -372,19 +372,19 @@ pub struct VolumeSpec {
     /// Labels of the volume.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// Made by somebody else: a host without it cannot run the task.
+    /// Created outside the stack. A host without it cannot run the task.
     #[serde(default)]
     pub external: bool,
-    /// Its data can be done without: a task may find it empty on another host.
+    /// Its data is expendable: a task may start on another host with an empty volume.
     #[serde(default, skip_serializing_if = "is_false")]
     pub start_empty: bool,
-    /// Each replica has a volume of its own. In a task the name has [`SLOT`].
+    /// Each replica has its own volume. In a task's spec, the name contains [`SLOT`].
     #[serde(default, skip_serializing_if = "is_false")]
     pub per_replica: bool,
-    /// Backups by a schedule. Tasks do not need to know.
+    /// Scheduled backups. Not part of the task spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupSpec>,
-    /// A copy on another host. Tasks do not need to know.
+    /// A standby copy on another host. Not part of the task spec.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<StandbySpec>,
 }
@@ -395,45 +395,45 @@ pub struct VolumeSpec {
 pub struct StandbySpec {
     /// The time between the starts of two rounds.
     pub every: Milliseconds,
-    /// A round fails rather than pause the containers for longer.
+    /// The maximum time that a round may pause the containers before it fails.
     pub max_pause: Milliseconds,
 }
 
-/// Backups of a volume by a schedule.
+/// Scheduled backups of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BackupSpec {
     /// A cron pattern, in UTC.
     pub schedule: String,
-    /// The number of backups that are kept.
+    /// The number of backups to keep.
     pub keep: u32,
-    /// A directory of the host with the data, or `s3://BUCKET/PREFIX`.
+    /// A directory on the volume's host, or `s3://BUCKET/PREFIX`.
     pub to: String,
-    /// The server of the bucket. None: that of Amazon.
+    /// The S3 endpoint. Defaults to Amazon S3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub endpoint: Option<String>,
     /// The region of the bucket.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub region: Option<String>,
-    /// The secret of the stack with the key for the bucket.
+    /// The stack secret that holds the bucket's credentials.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credentials: Option<String>,
-    /// Public keys of age. Empty: the backups are not encrypted.
+    /// age public keys. If empty, backups are not encrypted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub recipients: Vec<String>,
-    /// The service in whose container `before` and `after` run. `None`: the only one that mounts the volume.
+    /// The service in whose container `before` and `after` run. Defaults to the only one that mounts the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<String>,
-    /// Commands before the volume is read. A failure fails the backup.
+    /// Commands to run before the volume is read. A failure fails the backup.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub before: Vec<crate::lifecycle::Hook>,
-    /// Commands after it was read, also after a failure.
+    /// Commands to run after the volume is read, even after a failure.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<crate::lifecycle::Hook>,
 }
 
 impl BackupSpec {
-    /// Whether it has commands.
+    /// Whether it has `before` or `after` commands.
     #[must_use]
     pub const fn has_hooks(&self) -> bool {
         !self.before.is_empty() || !self.after.is_empty()
@@ -444,27 +444,27 @@ impl BackupSpec {
 const SLOT: &str = "{{.Task.Slot}}";
 
 impl VolumeSpec {
-    /// The name in the specification of tasks, of a volume with this full name.
+    /// The name that task specs use for the volume with this full name.
     #[must_use]
     pub fn name_in_tasks(&self, name: String) -> String {
         if self.per_replica { format!("{name}.{SLOT}") } else { name }
     }
 
-    /// The full name for one task. `self` is of its specification.
+    /// The full volume name for one slot. `self` must come from a task spec.
     #[must_use]
     pub fn name_for(&self, slot: Slot) -> Option<Cow<'_, str>> {
         let name = self.name.as_deref()?;
         Some(if self.per_replica { name.replace(SLOT, &slot.to_string()).into() } else { name.into() })
     }
 
-    /// The full name without the number of the replica. `self` is of a task's specification.
+    /// The full name without the replica number. `self` must come from a task spec.
     #[must_use]
     pub fn name_prefix(&self) -> Option<&str> {
         let name = self.name.as_deref()?;
         if self.per_replica { name.strip_suffix(SLOT) } else { Some(name) }
     }
 
-    /// The earliest [`crate::NodeDescription::protocol`] that knows its fields.
+    /// The earliest [`crate::NodeDescription::protocol`] that supports its fields.
     #[must_use]
     pub const fn protocol(&self) -> u32 {
         if self.standby.is_some() {

@@ -4,17 +4,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::time::Timestamp;
 
-/// The log entry that last changed the settings of an object. Zero: no change is on record.
+/// The log entry that last changed an object's settings. Zero if no change is recorded.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stamp {
-    /// Its index. A client names it to guard against lost updates.
+    /// The entry's index. Clients send it back to guard against lost updates.
     pub revision: u64,
-    /// Its time.
+    /// The entry's time.
     pub time: Timestamp,
 }
 
 impl Stamp {
-    /// No change is on record.
+    /// Whether no change is recorded.
     #[must_use]
     pub const fn is_unknown(&self) -> bool {
         self.revision == 0

@@ -1,4 +1,4 @@
-//! Pure. Labels, paths and platforms that programs for Docker Swarm rely on.
+//! Pure. Labels, paths and platforms that Docker Swarm tools rely on.
 
 use std::collections::BTreeMap;
 
@@ -9,17 +9,17 @@ use crate::name::ServiceKey;
 
 /// The label with the stack of an object.
 pub const NAMESPACE: &str = "com.docker.stack.namespace";
-/// The label of a service and its containers with a name from a Docker client that is not `STACK_SERVICE`.
+/// The label on a service and its containers that holds a Docker client's name for it, if that is not `STACK_SERVICE`.
 pub const OWN_NAME: &str = "stack.docker.name";
 
 /// The usual paths of Docker's socket.
 pub const USUAL_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
-/// As the source of a mount: the Docker API of the task's host, whatever its run directory is.
+/// A mount source that refers to the Docker API of the task's host, regardless of its run directory.
 pub const SOCKET: &str = "/run/stack/docker.sock";
-/// The same for the socket that answers only reads.
+/// Like [`SOCKET`], for the read-only socket.
 pub const READ_ONLY_SOCKET: &str = "/run/stack/docker-read-only.sock";
 
-/// The name of a service for Docker's clients. `labels`: of the service or its containers.
+/// The service name that Docker clients see. `labels` are those of the service or its containers.
 #[must_use]
 pub fn service_name(key: &ServiceKey, labels: &BTreeMap<String, String>) -> String {
     labels.get(OWN_NAME).cloned().unwrap_or_else(|| format!("{}_{}", key.stack, key.service))
@@ -31,7 +31,7 @@ pub fn service_name(key: &ServiceKey, labels: &BTreeMap<String, String>) -> Stri
 pub struct Platform {
     /// `linux`.
     pub os: String,
-    /// As OCI or `uname` names it: `amd64`, `x86_64`.
+    /// The OCI or `uname` name: `amd64`, `x86_64`.
     pub architecture: String,
 }
 

@@ -22,9 +22,9 @@ use crate::time::Timestamp;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Slot {
-    /// Of a replicated service, counted from 1.
+    /// The 1-based replica number of a replicated service.
     Replica(u32),
-    /// Of a global service: its node.
+    /// The node, for a global service.
     Node(NodeId),
 }
 
@@ -37,38 +37,37 @@ impl fmt::Display for Slot {
     }
 }
 
-/// How far a task has come. It only moves forward; restarts of the container inside a task do not change it.
+/// A task's lifecycle phase. It only moves forward; container restarts within a task do not change it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Phase {
-    /// Decided by the leader; its node has not answered yet.
+    /// Scheduled by the leader; its node has not reported yet.
     Assigned,
-    /// The node fetches the image and makes volumes and networks.
+    /// The node is pulling the image and creating volumes and networks.
     Preparing,
     /// The container is being started for the first time.
     Starting,
-    /// It ran at least once. Whether it serves now is [`TaskStatus::ready`].
+    /// It has started at least once. See [`TaskStatus::ready`] for whether it is serving now.
     Running,
-    /// It was asked to end.
+    /// It was asked to stop.
     Stopping,
-    /// Ended as wanted: asked to stop, or exit code 0 where its restart policy lets that stand.
+    /// Finished normally: it was stopped, or exited with code 0 and its restart policy does not restart it.
     Complete,
-    /// Ended in failure and its restart policy is spent.
+    /// Failed, and its restart policy is exhausted.
     Failed,
-    /// Its node cannot run it, now or later: the status says why.
+    /// Its node can never run it; the status says why.
     Rejected,
-    /// Its node was lost with it, or removed from the cluster. Written by the leader.
+    /// Its node was lost or removed from the cluster. Set by the leader.
     Lost,
 }
 
 impl Phase {
-    /// Nothing runs any more, and nothing will.
+    /// Whether the task has ended permanently.
     #[must_use]
     pub const fn is_terminal(self) -> bool {
         matches!(self, Self::Complete | Self::Failed | Self::Rejected | Self::Lost)
     }
 
-    /// As printed.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -91,31 +90,30 @@ impl fmt::Display for Phase {
     }
 }
 
-/// All that a host must know to run a task. It never changes; a changed service gets new tasks.
+/// Everything a host needs to run a task. Immutable: a changed service gets new tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TaskSpec {
-    /// What runs.
     pub container: ContainerSpec,
-    /// What it may use.
+    /// Its limits and reservations.
     #[serde(default)]
     pub resources: Resources,
-    /// What the agent does when it ends.
+    /// What the agent does when the container exits.
     #[serde(default)]
     pub restart: RestartPolicy,
-    /// What its host publishes; every `published` is filled in.
+    /// The ports that its host publishes; `published` is always set.
     #[serde(default)]
     pub ports: Vec<PublishedPort>,
-    /// The networks it is on, by full name; among its names there is its service's own.
+    /// Its networks, by full name. The aliases include the service's own name.
     #[serde(default)]
     pub networks: BTreeMap<String, NetworkAttachment>,
-    /// The volumes that its mounts name, by the key that the mounts use.
+    /// The volumes that its mounts reference, by the key that the mounts use.
     #[serde(default)]
     pub volumes: BTreeMap<String, VolumeSpec>,
     /// The secrets and configs that its container sees.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub files: Vec<TaskFile>,
-    /// The revision of the last deploy that replaced its service's tasks for the sake of another service. Written by `apply`.
+    /// The revision of the last deploy that replaced this service's tasks because of another service. Set by `apply`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub round: u64,
 }
@@ -131,13 +129,13 @@ const fn is_zero(number: &u64) -> bool {
 }
 
 impl Task {
-    /// It should run, and nothing says yet that it never will again.
+    /// Whether it should run and has not reached a terminal phase.
     #[must_use]
     pub const fn is_active(&self) -> bool {
         matches!(self.desired, DesiredState::Running) && !self.status.phase.is_terminal()
     }
 
-    /// Something of it may still run on its node.
+    /// Whether it may still be running on its node.
     #[must_use]
     pub const fn holds_its_node(&self) -> bool {
         !self.status.phase.is_terminal()
@@ -147,50 +145,50 @@ impl Task {
 /// One replica placed on one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Task {
-    /// Drawn by the leader's plan.
+    /// Generated by the leader's plan.
     pub id: TaskId,
-    /// Whose replica it is.
+    /// The service that the task belongs to.
     pub service: ServiceKey,
-    /// The slot.
     pub slot: Slot,
     /// Id of the node.
     pub node: NodeId,
-    /// What. Shared with the service's other tasks.
+    /// Shared with the service's other tasks.
     pub spec: Arc<TaskSpec>,
-    /// The version of the service's spec that it was made from.
+    /// The version of the service spec that it was created from.
     pub spec_version: u64,
-    /// Whether it should run. Written by the leader's plan.
+    /// Whether it should run. Set by the leader's plan.
     pub desired: DesiredState,
-    /// Its node fetches its images and starts nothing yet: the task before it in its slot still runs. Written by the leader's
-    /// plan.
+    /// Its node pulls its images but does not start it yet, because its predecessor in the slot is still running. Set
+    /// by the leader's plan.
     #[serde(default, skip_serializing_if = "is_false")]
     pub held: bool,
-    /// Written by `apply`.
+    /// Set by `apply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub claim: Option<VolumeClaim>,
-    /// It ran before a restore, and the restored state would not run it so. It stays until its service is deployed again.
+    /// It was running before a restore and does not match the restored state. It is kept until its service is
+    /// redeployed.
     #[serde(default, skip_serializing_if = "is_false")]
     pub newer: bool,
-    /// Its addresses on each of its networks, by full name. Written by `apply`.
+    /// Its addresses on each of its networks, by full name. Set by `apply`.
     #[serde(default)]
     pub addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// It shall end, and goes on until no host sends it anything new. Written by `apply`.
+    /// It should stop, but keeps running until no host sends it new connections. Set by `apply`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub draining: Option<Draining>,
-    /// The user's request that `desired` comes of.
+    /// The user request that last set `desired`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
-    /// When it was decided.
+    /// When it was scheduled.
     pub created_at: Timestamp,
-    /// The revision that made it: orders the tasks of a slot even while the cluster's time stands still.
+    /// The revision that created it. Orders the tasks of a slot even if cluster time does not advance.
     #[serde(default)]
     pub revision: u64,
-    /// The last that its node said of it, or [`Phase::Lost`] by the leader.
+    /// The latest status from its node, or [`Phase::Lost`] set by the leader.
     pub status: TaskStatus,
-    /// Since when it is ready without a break, by the cluster's time. Written by `apply`.
+    /// Since when it has been continuously ready, in cluster time. Set by `apply`.
     #[serde(default)]
     pub ready_since: Option<Timestamp>,
-    /// When it came to a terminal phase, by the cluster's time. Written by `apply`.
+    /// When it reached a terminal phase, in cluster time. Set by `apply`.
     #[serde(default)]
     pub ended_at: Option<Timestamp>,
 }

@@ -18,7 +18,7 @@ pub struct Timestamp(pub u64);
 pub struct Milliseconds(pub u64);
 
 impl Timestamp {
-    /// How long after `earlier` this is; zero when it is not after it.
+    /// The time elapsed since `earlier`, saturating at zero.
     #[must_use]
     pub fn since(self, earlier: Self) -> Milliseconds {
         Milliseconds(self.0.saturating_sub(earlier.0))
@@ -26,13 +26,11 @@ impl Timestamp {
 }
 
 impl Milliseconds {
-    /// A number of whole seconds.
     #[must_use]
     pub const fn from_seconds(seconds: u64) -> Self {
         Self(seconds.saturating_mul(1000))
     }
 
-    /// The same span for the standard library and timers.
     #[must_use]
     pub const fn to_duration(self) -> Duration {
         Duration::from_millis(self.0)
@@ -69,7 +67,7 @@ impl From<Duration> for Milliseconds {
 }
 
 impl fmt::Display for Milliseconds {
-    /// The largest unit that is exact enough to read: `250ms`, `5s`, `3m20s`.
+    /// Formats in a compact human-readable form: `250ms`, `5s`, `3m20s`.
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (seconds, rest) = (self.0 / 1000, self.0 % 1000);
         let text = match (seconds, rest) {

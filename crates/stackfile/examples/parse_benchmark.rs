@@ -18,7 +18,7 @@ static COUNTING: memory::Counting = memory::Counting;
 
 const RUNS: usize = 15;
 
-/// The median and the best of some runs, and the most memory of one.
+/// Returns the median time, the best time and the peak memory over several runs.
 fn measure(mut work: impl FnMut() -> bool) -> (Duration, Duration, usize) {
     let mut times = Vec::with_capacity(RUNS);
     let mut most = 0;

@@ -11,25 +11,25 @@ use crate::template::{self, Operator};
 use crate::tree::{Node, Value, insert};
 use crate::{consistency, environment, normalize, paths, resolve};
 
-/// What is done beside merging and making short forms long.
+/// Processing steps in addition to merging and expanding short forms.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a flag of `stack config`, independent of the others")]
+#[allow(clippy::struct_excessive_bools, reason = "each bool is an independent flag of `stack config`")]
 pub struct CanonicalOptions {
-    /// Replace variables.
+    /// Interpolate variables.
     pub interpolate: bool,
-    /// Write out what is understood: names, the default network, implied dependencies.
+    /// Make defaults explicit: names, the default network, implied dependencies.
     pub normalize: bool,
     /// Make relative paths absolute.
     pub resolve_paths: bool,
-    /// Demand that everything is defined that is referred to.
+    /// Require every reference to be defined.
     pub check_consistency: bool,
     /// Read `env_file` and `label_file` into `environment` and `labels`.
     pub resolve_environment: bool,
-    /// Leave `env_file` out once it is read.
+    /// Omit `env_file` once it has been read.
     pub discard_environment_files: bool,
     /// Only these services and what they depend on; empty for all.
     pub services: Vec<String>,
-    /// Leave out networks, volumes, configs, secrets and models that no service uses.
+    /// Omit networks, volumes, configs, secrets and models that no service uses.
     pub prune: bool,
 }
 
@@ -52,9 +52,8 @@ impl Default for CanonicalOptions {
 #[derive(Debug, Clone)]
 pub struct Canonical {
     root: Node,
-    /// Variables were replaced, so that a dollar sign means itself.
+    /// Variables were interpolated, so any remaining dollar sign is literal.
     interpolated: bool,
-    /// What the author of the files should know.
     pub warnings: Vec<Diagnostic>,
 }
 
@@ -65,7 +64,7 @@ impl Canonical {
         self.root.to_json()
     }
 
-    /// As a stack file in JSON, which parses to itself: dollar signs are doubled where variables were replaced.
+    /// As a JSON stack file that round-trips: dollar signs are doubled if variables were interpolated.
     #[must_use]
     pub fn to_json_file(&self) -> serde_json::Value {
         let mut file = self.to_json();
@@ -75,8 +74,8 @@ impl Canonical {
         file
     }
 
-    /// The keys of one section at the top of the files (`services`, `volumes`, `networks`, `configs`, `secrets`,
-    /// `models`), in the order of the files.
+    /// The keys of one top-level section (`services`, `volumes`, `networks`, `configs`, `secrets`, `models`), in file
+    /// order.
     #[must_use]
     pub fn keys(&self, section: &str) -> Vec<&str> {
         let section = self.root.get(section).and_then(Node::as_mapping);
@@ -94,7 +93,7 @@ impl Canonical {
         services.into_iter().flatten().map(|(name, entry)| (name.as_str(), &entry.node))
     }
 
-    /// The images of the services, each once, sorted.
+    /// The services' images, sorted and deduplicated.
     #[must_use]
     pub fn images(&self) -> Vec<&str> {
         let images: BTreeSet<&str> =
@@ -102,8 +101,7 @@ impl Canonical {
         images.into_iter().collect()
     }
 
-    /// The profiles that the services name, each once, sorted: only those of services that are chosen, so that all of
-    /// them come with the profile `*`.
+    /// The profiles of the enabled services, sorted and deduplicated. Select the profile `*` to get all of them.
     #[must_use]
     pub fn profiles(&self) -> Vec<&str> {
         let profiles: BTreeSet<&str> = self
@@ -123,15 +121,15 @@ impl Canonical {
         variables.into_values().collect()
     }
 
-    /// A SHA-256, in hexadecimal digits, for each service: another one when a deploy would change the tasks. The
-    /// number of tasks and what only concerns getting the image do not count; the order of keys does not, either.
+    /// A hex SHA-256 for each service, which changes when a deploy would change its tasks. It ignores the replica
+    /// count, settings that only affect how the image is obtained, and key order.
     #[must_use]
     pub fn hashes(&self) -> Vec<(&str, String)> {
         self.service_nodes().map(|(name, service)| (name, hash(service))).collect()
     }
 
-    /// Writes the digest that each image stands for behind its name: `nginx:1.27` becomes `nginx:1.27@sha256:…`.
-    /// `digests` are by the image's name; an image that is not among them stays as it is.
+    /// Appends each image's digest to its name: `nginx:1.27` becomes `nginx:1.27@sha256:…`. `digests` is keyed by image
+    /// name; other images are left unchanged.
     pub fn pin_images(&mut self, digests: &BTreeMap<String, String>) {
         let services = self.root.as_mapping_mut().and_then(|top| top.get_mut("services"));
         for (_, entry) in services.and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
@@ -146,7 +144,7 @@ impl Canonical {
         }
     }
 
-    /// As YAML, which parses to itself: dollar signs are doubled where variables were replaced.
+    /// As YAML that round-trips: dollar signs are doubled if variables were interpolated.
     #[must_use]
     pub fn to_yaml(&self) -> String {
         crate::print::yaml(&self.root, self.interpolated)
@@ -162,16 +160,15 @@ fn double_dollars(value: &mut serde_json::Value) {
     }
 }
 
-/// A variable that stack files refer to. The texts are as written.
+/// A variable that stack files refer to. Its values are verbatim from the files.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Variable {
-    /// Its name.
     pub name: String,
-    /// The files demand it (`${NAME:?…}`).
+    /// The files require it (`${NAME:?…}`).
     pub required: bool,
-    /// What stands in for it where it is not set.
+    /// The value used if it is unset.
     pub default: Option<String>,
-    /// What takes its place where it is set (`${NAME:+…}`).
+    /// The value used if it is set (`${NAME:+…}`).
     pub alternative: Option<String>,
 }
 
@@ -219,7 +216,7 @@ fn hash(service: &Node) -> String {
 /// The canonical model of stack files, whether or not it can be deployed here.
 ///
 /// # Errors
-/// Everything that is wrong with the files as such.
+/// Returns all problems that make the files invalid.
 pub fn canonical(
     source: Source<'_>,
     variables: &Environment,
@@ -288,7 +285,7 @@ fn canonical_into(
     Some(project.root)
 }
 
-/// Keeps the named services and those that they depend on.
+/// Keeps the named services and their dependencies.
 fn select(root: &mut Node, wanted: &[String]) {
     let mut kept: BTreeSet<String> = BTreeSet::new();
     let mut open: Vec<String> = wanted.to_vec();
@@ -306,7 +303,7 @@ fn select(root: &mut Node, wanted: &[String]) {
     }
 }
 
-/// Leaves out what no service uses.
+/// Removes resources that no service uses.
 fn prune(root: &mut Node) {
     let mut used: BTreeSet<(&'static str, String)> = BTreeSet::new();
     for (_, entry) in root.get("services").and_then(Node::as_mapping).into_iter().flatten() {

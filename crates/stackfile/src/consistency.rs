@@ -9,7 +9,7 @@ use crate::short::volume;
 use crate::tree::{Entry, Mapping, Node, Value};
 use crate::validate::is_external;
 
-/// Checks a merged canonical tree. `disabled` are services that the file has and no chosen profile enables.
+/// Checks a merged canonical tree. `disabled` lists the services that no selected profile enables.
 pub(crate) fn check(root: &Node, disabled: &BTreeSet<String>, journal: &mut Journal) {
     let keys = |section: &str| -> BTreeSet<String> {
         root.get(section)
@@ -54,7 +54,7 @@ pub(crate) fn check(root: &Node, disabled: &BTreeSet<String>, journal: &mut Jour
     cycles(root, journal);
 }
 
-/// A config or secret comes from one place.
+/// Checks that a config or secret has exactly one source.
 fn one_origin(entry: &Entry, noun: &str, path: &Path<'_>, journal: &mut Journal) {
     let Some(mapping) = entry.node.as_mapping() else { return };
     let origins: &[&str] =
@@ -69,7 +69,7 @@ fn one_origin(entry: &Entry, noun: &str, path: &Path<'_>, journal: &mut Journal)
                 Code::MissingKey,
                 entry.key_place,
                 path,
-                format!("the {noun} has no origin: one of `{}` is needed", origins.join("`, `")),
+                format!("the {noun} has no source: one of `{}` is required", origins.join("`, `")),
             )
             .hint(format!("add `file:` with the file that holds the {noun}, or `external: true`")),
         );
@@ -82,7 +82,7 @@ fn one_origin(entry: &Entry, noun: &str, path: &Path<'_>, journal: &mut Journal)
                 Code::Conflict,
                 second_entry.key_place,
                 &path.key(second),
-                format!("the {noun} has more than one origin: `{}`", given.join("`, `")),
+                format!("the {noun} has more than one source: `{}`", given.join("`, `")),
             )
             .hint("keep one of them"),
         );
@@ -137,7 +137,7 @@ fn undefined_at(
         Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
         None if node.interpolated => problem.hint(format!("define it under `{noun}s:` at the top level")),
         None if noun == "volume" => problem.hint(format!(
-            "add `volumes: {{{name}: }}` at the top level, or begin the source with `/` if it is a path of the hosts"
+            "add `volumes: {{{name}: }}` at the top level, or start the source with `/` if it is a host path"
         )),
         None => problem.hint(format!("add `{noun}s: {{{name}: …}}` at the top level, or correct the name")),
     });
@@ -191,7 +191,7 @@ fn references(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: &m
                     Code::BadVolume,
                     source.place,
                     &path.key("source"),
-                    format!("{} is a path, and the `type` is `volume`", source.quoted()),
+                    format!("{} is a path, but the `type` is `volume`", source.quoted()),
                 )
                 .hint("write `type: bind`"),
             );
@@ -201,14 +201,13 @@ fn references(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: &m
     }
 }
 
-/// Another service that a service needs.
+/// A dependency on another service.
 struct Need {
     name: String,
-    /// What says so.
+    /// Where the dependency is declared.
     place: Place,
-    /// It can do without.
     optional: bool,
-    /// The name is from a variable, and not quoted.
+    /// The name comes from a variable, so messages must not quote it.
     interpolated: bool,
 }
 
@@ -253,9 +252,9 @@ fn dependencies(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: 
                     Code::Undefined,
                     place,
                     &path,
-                    format!("the service {shown} is needed, and none of its profiles is chosen"),
+                    format!("the service {shown} is required, but none of its profiles is enabled"),
                 )
-                .hint("choose one of its profiles, or write `required: false` in `depends_on`"),
+                .hint("enable one of its profiles, or write `required: false` in `depends_on`"),
             );
             continue;
         }
@@ -271,7 +270,7 @@ fn dependencies(service: &Mapping, known: &Known<'_>, path: &Path<'_>, journal: 
     }
 }
 
-/// Two mounts at one place would hide one another.
+/// Rejects two mounts with the same target, which would shadow each other.
 fn mounts(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
     let mut taken: BTreeMap<String, Place> = BTreeMap::new();
     for key in ["volumes", "tmpfs"] {
@@ -284,7 +283,7 @@ fn mounts(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
             let Some(target) = target.filter(|target| !target.is_empty()) else { continue };
             if let Some(first) = taken.insert(target.to_owned(), item.place) {
                 let shown = if item.interpolated {
-                    "this place".to_owned()
+                    "this path".to_owned()
                 } else {
                     format!("`{}`", crate::tree::shortened(target))
                 };
@@ -293,7 +292,7 @@ fn mounts(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                         Code::Conflict,
                         item.place,
                         &list.index(index),
-                        format!("something else is mounted at {shown} already"),
+                        format!("something else is already mounted at {shown}"),
                     )
                     .hint(format!("see line {}; remove one of the two", first.line)),
                 );
@@ -311,13 +310,13 @@ fn replicas(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
         if as_integer(node).is_some_and(|count| count < 0) {
             journal.push(
                 Problem::new(Code::OutOfRange, node.place, path, format!("{} is out of range", node.quoted()))
-                    .hint("the number of tasks is 0 or more"),
+                    .hint("the number of tasks must be 0 or more"),
             );
         }
     }
 }
 
-/// A limit given as a mapping has both halves.
+/// Checks that a ulimit given as a mapping has both `soft` and `hard`.
 fn ulimits(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
     let limits = path.key("ulimits");
     for (name, entry) in value(service, "ulimits").and_then(Node::as_mapping).into_iter().flatten() {
@@ -353,7 +352,7 @@ fn network_mode(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                 "`networks` cannot be used together with `network_mode`",
             )
             .hint(if mode == "host" {
-                "remove one of the two: with `network_mode: host` the container has the networks of its host"
+                "remove one of the two: with `network_mode: host` the container uses its host's network"
             } else {
                 "remove one of the two"
             }),
@@ -370,14 +369,14 @@ fn container_name(service: &Mapping, path: &Path<'_>, containers: &mut BTreeMap<
                 Code::Conflict,
                 node.place,
                 &path.key("container_name"),
-                format!("{} is the `container_name` of another service too", node.quoted()),
+                format!("{} is also the `container_name` of another service", node.quoted()),
             )
             .hint(format!("see line {}; choose another name, or remove both", first.line)),
         );
     }
 }
 
-/// Reports every circle of services that need each other, once.
+/// Reports each dependency cycle once.
 fn cycles(root: &Node, journal: &mut Journal) {
     let services = root.get("services").and_then(Node::as_mapping);
     let edges: BTreeMap<&str, Vec<(String, Place)>> = services
@@ -391,7 +390,7 @@ fn cycles(root: &Node, journal: &mut Journal) {
     let mut done: BTreeSet<&str> = BTreeSet::new();
     let mut found = 0;
     for start in edges.keys() {
-        // A depth-first search with its own stack: a chain may be as long as the file.
+        // Iterative depth-first search, because a chain can be as long as the file.
         let mut stack: Vec<(&str, usize)> = vec![(start, 0)];
         let mut on_path: BTreeSet<&str> = BTreeSet::new();
         while let Some((name, next)) = stack.pop() {
@@ -418,7 +417,7 @@ fn cycles(root: &Node, journal: &mut Journal) {
     }
 }
 
-/// The most cycles that are reported; further ones are likely the same seen from elsewhere.
+/// The maximum number of cycles reported. Further ones are probably variants of the same cycle.
 const MOST_CYCLES: usize = 10;
 
 fn report_cycle(stack: &[(&str, usize)], target: &str, place: Place, journal: &mut Journal) {
@@ -435,7 +434,7 @@ fn report_cycle(stack: &[(&str, usize)], target: &str, place: Place, journal: &m
             Code::DependencyCycle,
             place,
             &path,
-            format!("services need each other in a circle: `{}`", names.join("` → `")),
+            format!("services depend on each other in a cycle: `{}`", names.join("` → `")),
         )
         .hint("remove one of the dependencies"),
     );

@@ -7,16 +7,16 @@ use serde::Serialize;
 
 use crate::code::Code;
 
-/// How many errors are kept, and how many warnings. A broken file can have one in each of a million lines; nobody reads on after these.
+/// The maximum number of errors kept, and likewise of warnings. A broken file can have one on each of a million lines.
 const MOST_DIAGNOSTICS: usize = 200;
 
-/// Whether a file can be deployed in spite of a diagnostic.
+/// Whether a diagnostic prevents a deploy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Severity {
-    /// It can; the reader should know something.
+    /// The file can still be deployed.
     Warning,
-    /// It cannot.
+    /// The file cannot be deployed.
     Error,
 }
 
@@ -29,35 +29,35 @@ impl fmt::Display for Severity {
     }
 }
 
-/// Where in which file.
+/// A position in a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Location {
     /// The file's name as the caller gave it.
     pub file: String,
-    /// Counted from 1.
+    /// 1-based.
     pub line: u32,
-    /// In characters, counted from 1.
+    /// In characters, 1-based.
     pub column: u32,
     /// In characters, within the line; at least 1.
     pub length: u32,
-    /// The whole line, to show it. Empty where the file's contents are not to be shown (environment files).
+    /// The whole source line, for display. Empty if the file's contents must not be shown (environment files).
     pub line_text: String,
 }
 
-/// One thing to tell about a file.
+/// An error or warning about a file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Diagnostic {
-    /// What kind of thing: stable, explained by [`crate::explain`].
+    /// The stable code, explained by [`crate::explain`].
     pub code: Code,
-    /// Whether the file can be deployed in spite of it.
+    /// Whether it prevents a deploy.
     pub severity: Severity,
     /// What is wrong, in one sentence.
     pub message: String,
-    /// Where; `None` for what belongs to no place in a file.
+    /// `None` if the problem has no position in a file.
     pub location: Option<Location>,
-    /// The attribute that it is about, such as `services.web.ports[0]`; empty for a whole file.
+    /// The affected attribute, such as `services.web.ports[0]`; empty for a whole file.
     pub path: String,
-    /// What to do.
+    /// A suggested fix.
     pub hint: Option<String>,
 }
 
@@ -71,20 +71,20 @@ impl fmt::Display for Diagnostic {
     }
 }
 
-/// A piece of one line of one of the files that were read.
+/// A span within one line of a source file.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Place {
-    /// Index of the file in the [`Journal`], plus 1; 0 is no place.
+    /// Index of the file in the [`Journal`], plus 1; 0 means no location.
     pub file: u32,
-    /// Counted from 1.
+    /// 1-based.
     pub line: u32,
-    /// In characters, counted from 1.
+    /// In characters, 1-based.
     pub column: u32,
     /// In characters.
     pub length: u32,
 }
 
-/// A position in the tree of attributes, held on the stack of the function that walks it.
+/// A path in the attribute tree, as a linked list on the call stack.
 #[derive(Clone, Copy)]
 pub(crate) enum Path<'a> {
     Root,
@@ -93,12 +93,12 @@ pub(crate) enum Path<'a> {
 }
 
 impl<'a> Path<'a> {
-    /// The attribute `key` of this one.
+    /// The path of the child attribute `key`.
     pub fn key(&'a self, key: &'a str) -> Path<'a> {
         Path::Key(self, key)
     }
 
-    /// The item number `index` of this one, counted from 0.
+    /// The path of the list item at the 0-based `index`.
     pub fn index(&'a self, index: usize) -> Path<'a> {
         Path::Index(self, index)
     }
@@ -115,7 +115,7 @@ impl fmt::Display for Path<'_> {
     }
 }
 
-/// A diagnostic that is being written.
+/// A diagnostic under construction.
 pub(crate) struct Problem {
     code: Code,
     place: Place,
@@ -125,12 +125,12 @@ pub(crate) struct Problem {
 }
 
 impl Problem {
-    /// The severity is the code's.
+    /// The severity is derived from the code.
     pub fn new(code: Code, place: Place, path: &Path<'_>, message: impl Into<String>) -> Self {
         Self { code, place, path: path.to_string(), message: message.into(), hint: None }
     }
 
-    /// What to do.
+    /// Adds a suggested fix.
     pub fn hint(mut self, hint: impl Into<String>) -> Self {
         self.hint = Some(hint.into());
         self
@@ -144,17 +144,17 @@ struct SourceText {
     line_starts: Vec<usize>,
 }
 
-/// The files that were read and everything that was found in them.
+/// The files that were read and their diagnostics.
 #[derive(Default)]
 pub(crate) struct Journal {
-    /// Variables are left as they are, so that a text with a dollar sign may be anything.
+    /// Interpolation is off, so a string with a dollar sign cannot be validated.
     pub variables_left: bool,
-    /// How many ports ranges have become.
+    /// The number of ports that ranges have expanded to.
     pub ports: usize,
     files: Vec<SourceText>,
     problems: Vec<Problem>,
     seen: BTreeSet<(Code, Place, String)>,
-    /// Places of which nothing more is to be said, because what is there could not be understood.
+    /// Spans that failed to parse, for which further diagnostics are suppressed.
     settled: BTreeSet<Place>,
     errors: usize,
     warnings: usize,
@@ -162,7 +162,7 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Takes note of a file; the number goes into the places of its nodes. `shown`: its lines may be quoted.
+    /// Registers a file and returns the index for its nodes' spans. `shown` allows its lines to be quoted.
     pub fn add_file(&mut self, name: &str, text: &str, shown: bool) -> u32 {
         let mut line_starts = vec![0];
         if shown {
@@ -182,12 +182,12 @@ impl Journal {
         self.files.get(usize::try_from(file).ok()?.checked_sub(1)?)
     }
 
-    /// Says nothing more about a place: what would be said follows from what was said already.
+    /// Suppresses further diagnostics for a span, since they would only be follow-up errors.
     pub fn settle(&mut self, place: Place) {
         self.settled.insert(place);
     }
 
-    /// Adds a diagnostic. The same one about the same text counts once, and what was not understood is not judged.
+    /// Adds a diagnostic, unless it is a duplicate or its span is suppressed.
     pub fn push(&mut self, problem: Problem) {
         let severity = problem.code.severity();
         if self.settled.contains(&problem.place) && problem.place.file != 0 {
@@ -205,7 +205,7 @@ impl Journal {
                 self.errors += 1;
                 self.errors <= MOST_DIAGNOSTICS
             }
-            // They must not push the errors out.
+            // Count warnings separately so that they cannot crowd out errors.
             Severity::Warning => {
                 self.warnings += 1;
                 self.warnings <= MOST_DIAGNOSTICS
@@ -218,17 +218,17 @@ impl Journal {
         self.problems.push(problem);
     }
 
-    /// Whether a file says a text at a place, and not a variable that gave it.
+    /// Whether `text` appears literally at a span, rather than coming from a variable.
     pub fn is_written(&self, place: Place, text: &str) -> bool {
         self.locate(place).is_some_and(|location| location.line_text.contains(text))
     }
 
-    /// Whether further problems are only counted: their hints need not be looked for.
+    /// Whether the limit is reached and further problems are only counted, so hints need not be computed.
     pub fn is_full(&self) -> bool {
         self.errors >= MOST_DIAGNOSTICS
     }
 
-    /// Whether anything forbids to deploy.
+    /// Whether any diagnostic prevents a deploy.
     pub fn has_errors(&self) -> bool {
         self.errors > 0
     }
@@ -253,7 +253,7 @@ impl Journal {
         })
     }
 
-    /// All diagnostics, in the order of files and lines, errors and warnings mixed.
+    /// All errors and warnings, sorted by file and line.
     pub fn finish(mut self) -> Vec<Diagnostic> {
         let dropped = self.dropped;
         let mut problems = std::mem::take(&mut self.problems);
@@ -276,17 +276,17 @@ impl Journal {
                 message: format!("{dropped} further problems are not shown"),
                 location: None,
                 path: String::new(),
-                hint: Some("correct the first ones and check again".to_owned()),
+                hint: Some("fix the first ones and check again".to_owned()),
             });
         }
         diagnostics
     }
 }
 
-/// The most candidates that are compared: a file with more names is hardly written by hand.
+/// The maximum number of candidates compared. A file with more names is unlikely to be hand-written.
 const MOST_CANDIDATES: usize = 500;
 
-/// The candidate that was probably meant by `written`, if one is near enough.
+/// The closest candidate to `written`, if it is close enough to be a typo.
 #[must_use]
 pub fn did_you_mean<'a>(written: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
     let written = written.to_ascii_lowercase();
@@ -318,7 +318,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slip_of_the_finger_is_recognised() {
+    fn typos_are_recognised() {
         let keys = ["image", "command", "environment", "volumes"];
         assert_eq!(did_you_mean("imgae", keys), Some("image"));
         assert_eq!(did_you_mean("enviroment", keys), Some("environment"));

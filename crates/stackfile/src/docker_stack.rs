@@ -1,24 +1,24 @@
-//! Pure. Finds what `docker stack deploy` would refuse in valid files.
+//! Pure. Finds what `docker stack deploy` would reject in otherwise valid files.
 //!
-//! Docker's loader still reads the obsolete key `version`: it accepts only 3 to 3.13, and the same version in every file
-//! (docker/cli, `cli/compose/schema` and `cli/compose/loader`).
+//! Docker's loader still reads the obsolete key `version`: it accepts only 3 to 3.13, and requires the same version in
+//! every file (docker/cli, `cli/compose/schema` and `cli/compose/loader`).
 
 use crate::code::Code;
 use crate::diagnostic::{Diagnostic, Journal, Path, Place, Problem};
 use crate::source::SourceFile;
 use crate::tree::{Node, read};
 
-/// The latest that Docker knows is 3.13.
+/// Docker supports versions up to 3.13.
 const LATEST_MINOR: u32 = 13;
 
-/// What is wrong with the versions of these files for `docker stack deploy`. Files that cannot be read say so elsewhere.
+/// Checks the files' versions for `docker stack deploy`. Parse errors are reported elsewhere.
 #[must_use]
 pub fn docker_stack(files: &[SourceFile<'_>]) -> Vec<Diagnostic> {
     let mut journal = Journal::default();
     let mut first: Option<(String, &str)> = None;
     for file in files {
         let number = journal.add_file(file.name, file.text, true);
-        // What reading says is said by whoever parses the file.
+        // Discard parse diagnostics here; the main parse reports them.
         let mut said_elsewhere = Journal::default();
         let Some(documents) = read::read(file.text, number, &mut said_elsewhere) else { continue };
         let Some((version, place)) = documents.first().and_then(version) else { continue };
@@ -29,9 +29,9 @@ pub fn docker_stack(files: &[SourceFile<'_>]) -> Vec<Diagnostic> {
                     Code::DockerStackVersion,
                     place,
                     &path,
-                    format!("`docker stack` does not take a file of version `{version}`"),
+                    format!("`docker stack` does not accept version `{version}`"),
                 )
-                .hint(format!("write `version: \"3.{LATEST_MINOR}\"`, or remove the line: it means nothing here")),
+                .hint(format!("write `version: \"3.{LATEST_MINOR}\"`, or remove the line: it is ignored here")),
             );
         } else if let Some((other, name)) = &first
             && *other != version
@@ -41,11 +41,9 @@ pub fn docker_stack(files: &[SourceFile<'_>]) -> Vec<Diagnostic> {
                     Code::DockerStackVersions,
                     place,
                     &path,
-                    format!(
-                        "`docker stack` does not take version `{version}` together with version `{other}` of {name}"
-                    ),
+                    format!("`docker stack` cannot combine version `{version}` with version `{other}` of {name}"),
                 )
-                .hint("write the same version into every file"),
+                .hint("use the same version in every file"),
             );
         }
         first.get_or_insert((version, file.name));
@@ -53,7 +51,7 @@ pub fn docker_stack(files: &[SourceFile<'_>]) -> Vec<Diagnostic> {
     journal.finish()
 }
 
-/// The version as it is written, and where.
+/// The version as written, and its location.
 fn version(document: &Node) -> Option<(String, Place)> {
     let node = document.get("version")?;
     let text = node.scalar_text()?;
@@ -73,7 +71,7 @@ mod tests {
     use super::is_known;
 
     #[test]
-    fn the_versions_that_docker_knows() {
+    fn versions_supported_by_docker_are_accepted() {
         for known in ["3", "3.0", "3.8", "3.13"] {
             assert!(is_known(known), "{known}");
         }

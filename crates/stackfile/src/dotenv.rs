@@ -4,45 +4,41 @@ use indexmap::IndexMap;
 
 use crate::template::{self, TemplateError};
 
-/// Why a text is not an environment file. Values are not quoted: they are often secrets.
+/// A syntax error in an environment file. Messages never include values, which are often secrets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DotenvError {
-    /// Neither `NAME=VALUE` nor a name alone.
-    #[error("line {line}: a name cannot have spaces: expected NAME=VALUE")]
+    /// Neither `NAME=VALUE` nor a bare name.
+    #[error("line {line}: a name cannot contain spaces: expected NAME=VALUE")]
     SpaceInName {
-        /// Counted from 1.
+        /// 1-based.
         line: u32,
     },
-    /// A character that names cannot have.
-    #[error("line {line}: a name cannot have `{character}`")]
+    #[error("line {line}: a name cannot contain `{character}`")]
     CharacterInName {
-        /// Counted from 1.
+        /// 1-based.
         line: u32,
-        /// The first such character.
+        /// The first invalid character.
         character: char,
     },
-    /// A quote without an end.
-    #[error("line {line}: the quote of the value of `{name}` is not closed")]
+    #[error("line {line}: unterminated quote in the value of `{name}`")]
     UnterminatedQuote {
-        /// Where it was opened, counted from 1.
+        /// The 1-based line of the opening quote.
         line: u32,
-        /// The variable.
         name: String,
     },
-    /// A variable reference in a value.
+    /// An invalid variable reference in a value.
     #[error("line {line}: the value of `{name}`")]
     Template {
-        /// Counted from 1.
+        /// 1-based.
         line: u32,
-        /// The variable that was to be set.
+        /// The variable being assigned.
         name: String,
-        /// The cause.
         source: TemplateError,
     },
 }
 
 impl DotenvError {
-    /// The line, counted from 1.
+    /// The 1-based line number.
     #[must_use]
     pub fn line(&self) -> u32 {
         match self {
@@ -54,12 +50,12 @@ impl DotenvError {
     }
 }
 
-/// What an environment file says.
+/// A parsed environment file.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Dotenv {
-    /// In the order of the file. A name alone has the value that it has outside, and is not here if it has none.
+    /// In file order. A bare name takes its value from the outside environment, and is omitted if it is unset there.
     pub values: IndexMap<String, String>,
-    /// Names that begin with a digit, and the lines that set them: no value can refer to these, so `values` lacks them.
+    /// Names that start with a digit, with their line numbers. They cannot be referenced, so they are not in `values`.
     pub left_out: Vec<(u32, String)>,
     /// The values of `left_out`.
     pub numbered: IndexMap<String, String>,
@@ -72,11 +68,11 @@ impl Dotenv {
     }
 }
 
-/// Reads an environment file. In the references of its values, the variables of `outside` are stronger than its own,
-/// and those of `before` (files read before this one) are weaker.
+/// Parses an environment file. References resolve to `outside` first, then to the file's own variables, then to
+/// `before` (earlier files).
 ///
 /// # Errors
-/// The first thing that is wrong, with its line.
+/// Returns the first syntax error, with its line.
 pub fn parse(
     text: &str,
     outside: &dyn Fn(&str) -> Option<String>,
@@ -88,10 +84,10 @@ pub fn parse(
     Ok(reader.result)
 }
 
-/// Reads an environment file in the format `raw`: everything after the first `=` is the value, as it is.
+/// Parses an environment file in the `raw` format: everything after the first `=` is the literal value.
 ///
 /// # Errors
-/// The first line that is no `NAME=VALUE`.
+/// Returns the first line that is not `NAME=VALUE`.
 pub fn parse_raw(text: &str, outside: &dyn Fn(&str) -> Option<String>) -> Result<Dotenv, DotenvError> {
     let text = text.strip_prefix('\u{feff}').unwrap_or(text);
     let mut result = Dotenv::default();
@@ -118,7 +114,7 @@ pub fn parse_raw(text: &str, outside: &dyn Fn(&str) -> Option<String>) -> Result
 struct Reader<'a> {
     text: &'a str,
     at: usize,
-    /// Up to where lines were counted, and the number of the line there.
+    /// The offset up to which lines were counted, and the line number at that offset.
     counted: (usize, u32),
     outside: &'a dyn Fn(&str) -> Option<String>,
     before: &'a dyn Fn(&str) -> Option<String>,
@@ -133,7 +129,7 @@ impl Reader<'_> {
         self.counted.1
     }
 
-    /// Reads one assignment; false at the end.
+    /// Parses one assignment. Returns false at the end of the input.
     fn statement(&mut self) -> Result<bool, DotenvError> {
         loop {
             let rest = &self.text[self.at..];
@@ -201,7 +197,8 @@ impl Reader<'_> {
                 let end = rest.find('\n').unwrap_or(rest.len());
                 let raw = &rest[..end];
                 self.at += (end + 1).min(rest.len());
-                // Docker Compose's rule: a space and `#` begin a comment; a value may begin with `#`, or have one after a tab.
+                // As in Docker Compose, only a space followed by `#` starts a comment; a value may start with `#` or
+                // have one after a tab.
                 let raw = raw[..raw.find(" #").unwrap_or(raw.len())].trim_end();
                 self.expand(raw, name, line)
             }
@@ -233,7 +230,7 @@ fn check_name(name: &str, inherited: bool, line: u32) -> Result<(), DotenvError>
     Ok(())
 }
 
-/// Where the quote ends; one after a backslash does not end it.
+/// The position of the closing quote, skipping backslash-escaped quotes.
 fn closing_quote(text: &str, quote: char) -> Option<usize> {
     let mut escaped = false;
     for (at, character) in text.char_indices() {
@@ -245,8 +242,8 @@ fn closing_quote(text: &str, quote: char) -> Option<usize> {
     None
 }
 
-/// The escapes of double quotes. `\$` becomes `$$`, so that the dollar sign survives the expansion; what is unknown
-/// stays as it is.
+/// Processes the escapes of a double-quoted value. `\$` becomes `$$` so that it survives expansion; unknown escapes are
+/// kept.
 fn unescape(text: &str) -> String {
     let mut result = String::with_capacity(text.len());
     let mut characters = text.chars().peekable();
@@ -322,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn raw_files_are_taken_as_they_are() {
+    fn raw_files_are_read_literally() {
         let read = parse_raw("A='$B' # c\n# no\nB=\"x\n", &none).unwrap();
         assert_eq!(read.values["A"], "'$B' # c");
         assert_eq!(read.values["B"], "\"x");
@@ -330,7 +327,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[ -~\\n\u{e9}]{0,120}") {
+        fn arbitrary_input_does_not_panic(text in "[ -~\\n\u{e9}]{0,120}") {
             let _ = parse(&text, &none, &none);
             let _ = parse_raw(&text, &none);
         }

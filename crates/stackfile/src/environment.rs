@@ -12,7 +12,7 @@ use crate::paths;
 use crate::source::{Environment, FileError, Files};
 use crate::tree::{Mapping, Node, Value, insert};
 
-/// Reads the files of every service, and looks up the variables that have no value of their own.
+/// Reads every service's files, and resolves variables that have no explicit value.
 pub(crate) fn read_files(
     root: &mut Node,
     directory: &str,
@@ -32,11 +32,11 @@ pub(crate) fn read_files(
     }
 }
 
-/// How much the files of all services may have together, in bytes.
+/// The maximum total size of all services' files, in bytes.
 const MOST_BYTES: usize = 16 << 20;
 
 struct Reading<'a> {
-    /// How many bytes may still be read.
+    /// The remaining byte budget.
     room: Cell<usize>,
     directory: &'a str,
     reader: &'a dyn Files,
@@ -48,7 +48,7 @@ impl Reading<'_> {
         let text = self.reader.read(&paths::join(self.directory, name))?;
         let Some(room) = self.room.get().checked_sub(text.len()) else {
             return Err(FileError::Other(format!(
-                "the environment and label files of this stack have more than {MOST_BYTES} bytes together"
+                "the environment and label files of this stack exceed {MOST_BYTES} bytes in total"
             )));
         };
         self.room.set(room);
@@ -84,9 +84,9 @@ impl Reading<'_> {
                             Code::NotAllowed,
                             node.place,
                             &path.key("format"),
-                            format!("{} is not a format of environment files", node.quoted()),
+                            format!("{} is not a valid environment file format", node.quoted()),
                         )
-                        .hint("leave it out, or write `raw`"),
+                        .hint("omit it, or write `raw`"),
                     );
                     continue;
                 }
@@ -129,8 +129,8 @@ impl Reading<'_> {
         self.merge_values(service, "labels", values, false);
     }
 
-    /// What the service says itself is stronger than its files. A variable without a value has the one that it has
-    /// outside, if any.
+    /// The service's own values override those from its files. A variable without a value takes it from the outside
+    /// environment, if set.
     fn merge_values(&self, service: &mut Mapping, key: &str, values: IndexMap<String, Node>, look_up: bool) {
         if values.is_empty() && !service.contains_key(key) {
             return;
@@ -139,7 +139,7 @@ impl Reading<'_> {
         for (name, node) in values {
             insert(&mut merged, &name, node);
         }
-        // It stays where it is among the keys, so that the printed form is the same when it is read again.
+        // Keep the key's position so that the printed form round-trips.
         let Some(own) = service.get_mut(key) else {
             let place = merged.values().next().map(|entry| entry.key_place).unwrap_or_default();
             insert(service, key, Node::mapping(merged, place));

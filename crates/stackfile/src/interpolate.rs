@@ -1,17 +1,17 @@
-//! Pure. Replaces variables in a file, before the type check. Keys are not interpolated.
+//! Pure. Interpolates variables in a file, before the type check. Keys are not interpolated.
 
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Place, Problem};
 use crate::template::{self, TemplateError};
 use crate::tree::{Node, Value};
 
-/// Replaces the variables in every text of the tree.
+/// Interpolates every string in the tree.
 pub(crate) fn interpolate(node: &mut Node, lookup: &dyn Fn(&str) -> Option<String>, journal: &mut Journal) {
     let mut room = MOST_BYTES;
     walk(node, lookup, &Path::Root, &mut room, journal);
 }
 
-/// How much text variables may give in one file, in bytes.
+/// The maximum total size of interpolated values in one file, in bytes.
 const MOST_BYTES: usize = 32 << 20;
 
 fn walk(
@@ -41,7 +41,7 @@ fn walk(
                         Code::TooLarge,
                         node.place,
                         path,
-                        format!("the variables of this file give more than {MOST_BYTES} bytes"),
+                        format!("the variables in this file expand to more than {MOST_BYTES} bytes"),
                     ));
                 }
                 Ok(result) => {
@@ -49,7 +49,7 @@ fn walk(
                     for name in unset {
                         report_unset(&name, node.place, path, journal);
                     }
-                    // `$$` alone gives what the file says; a variable gives what is not to be quoted.
+                    // `$$` is only an escape. Values from variables must not be quoted in messages.
                     node.interpolated = text.replace("$$", "").contains('$');
                     node.written = Some(std::mem::replace(text, result).into());
                 }
@@ -72,7 +72,7 @@ fn report_unset(name: &str, place: Place, path: &Path<'_>, journal: &mut Journal
                 Code::DollarInSecret,
                 place,
                 path,
-                format!("the variable `{name}` is not set, so nothing takes its place"),
+                format!("the variable `{name}` is not set, so it expands to an empty string"),
             )
             .hint("write `$$` for a dollar sign that is part of the value"),
         );
@@ -82,7 +82,7 @@ fn report_unset(name: &str, place: Place, path: &Path<'_>, journal: &mut Journal
                 Code::UnsetVariable,
                 place,
                 path,
-                format!("the variable `{name}` is not set, so nothing takes its place"),
+                format!("the variable `{name}` is not set, so it expands to an empty string"),
             )
             .hint(format!("set it in the environment or in `.env`, or give it a default: `${{{name}:-…}}`")),
         );
@@ -92,9 +92,9 @@ fn report_unset(name: &str, place: Place, path: &Path<'_>, journal: &mut Journal
 fn report(error: &TemplateError, place: Place, path: &Path<'_>, journal: &mut Journal) {
     journal.push(match error {
         TemplateError::Invalid { .. } => Problem::new(Code::BadTemplate, place, path, error.to_string())
-            .hint("write `${NAME}` or `${NAME:-default}`; a dollar sign that is meant literally is `$$`"),
+            .hint("write `${NAME}` or `${NAME:-default}`; a literal dollar sign is `$$`"),
         TemplateError::Required { name, .. } => Problem::new(Code::RequiredVariable, place, path, error.to_string())
-            .hint(format!("set `{name}` in the environment, or in the file `.env` beside the stack file")),
+            .hint(format!("set `{name}` in the environment, or in the `.env` file next to the stack file")),
         TemplateError::TooDeep | TemplateError::TooLong => {
             Problem::new(Code::BadTemplate, place, path, error.to_string())
         }

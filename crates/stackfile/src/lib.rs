@@ -1,12 +1,13 @@
-//! Pure. Converts a stack file in the format of the Compose Specification to a [`stack_model::StackSpec`], or reports all its
+//! Pure. Converts a stack file in Compose Specification format to a [`stack_model::StackSpec`], or reports all its
 //! problems.
 //!
-//! The steps: YAML events become a tree with the position of every value (`tree`). Variables are replaced (`interpolate`). Types
-//! and keys are checked against tables of the whole specification (`schema`). Short forms become long ones (`canonical`). Files
-//! are merged, extended and included (`merge`, `load`). The result becomes the model (`lower`). Every key is applied, applied
-//! with a warning, or refused with a reason and an alternative. All diagnostics are reported at once.
+//! The steps: YAML events become a tree with the position of every value (`tree`). Variables are interpolated
+//! (`interpolate`). Types and keys are checked against tables of the whole specification (`schema`). Short forms are
+//! expanded (`canonical`). Files are merged, extended and included (`merge`, `load`). The result is lowered to the
+//! model (`lower`). Every key is applied, applied with a warning, or rejected with a reason and an alternative. All
+//! diagnostics are reported at once.
 //!
-//! Nothing here reads files or clocks: [`Files`] provides further files.
+//! Nothing here reads files or clocks: [`Files`] provides additional files.
 
 mod canonical;
 mod code;
@@ -58,24 +59,22 @@ use crate::tree::Node;
 /// A stack file that can be deployed.
 #[derive(Debug, Clone)]
 pub struct Parsed {
-    /// What it asks for.
     pub spec: StackSpec,
-    /// The stack has its name from the directory: nothing else gives one.
+    /// The stack name defaulted to the directory name.
     pub named_by_directory: bool,
-    /// What its secrets and configs hold.
+    /// The contents of its secrets and configs.
     pub contents: FileContents,
-    /// The images that are built. One that needs another comes after it.
+    /// The images to build, in dependency order.
     pub builds: Vec<Build>,
     /// The paths of relative mounts. The caller ships their files before a deploy.
     pub mounted_paths: Vec<MountedPath>,
-    /// What its author should know.
     pub warnings: Vec<Diagnostic>,
 }
 
-/// Reads stack files.
+/// Parses stack files.
 ///
 /// # Errors
-/// Everything that is wrong, in the order of the files, with the warnings among it.
+/// Returns all errors and warnings, in file order.
 pub fn parse(source: Source<'_>, environment: &Environment) -> Result<Parsed, Vec<Diagnostic>> {
     let mut journal = Journal::default();
     let parsed = parse_into(source, environment, &mut journal);
@@ -95,7 +94,7 @@ fn parse_into(source: Source<'_>, environment: &Environment, journal: &mut Journ
         let hint = if names.is_empty() {
             "add one under `services:`".to_owned()
         } else {
-            format!("all services have a profile: choose some with `--profile`; there are {}", names.join(", "))
+            format!("all services have a profile: enable some with `--profile`; available are {}", names.join(", "))
         };
         journal.push(Problem::new(Code::NoServices, place, &Path::Root, "there is no service to deploy").hint(hint));
     }
@@ -117,19 +116,19 @@ fn parse_into(source: Source<'_>, environment: &Environment, journal: &mut Journ
     Some(Parsed { spec, named_by_directory, contents, builds, mounted_paths, warnings: Vec::new() })
 }
 
-/// What the files say together.
+/// The merged stack files.
 struct Project {
-    /// Canonical, with the services of the chosen profiles.
+    /// The canonical tree, with the services of the enabled profiles.
     root: Node,
-    /// `None` when it cannot be a name, which the journal says.
+    /// `None` if the name is invalid, which is reported in the journal.
     name: Option<stack_model::StackName>,
-    /// Services of profiles that are not chosen.
+    /// Services whose profiles are not enabled.
     disabled: BTreeSet<String>,
-    /// These profiles.
+    /// The profiles of the disabled services.
     profiles: BTreeSet<String>,
 }
 
-/// `named` are the services that are asked for by name.
+/// `named` lists the services that were requested by name.
 fn load_project(
     source: Source<'_>,
     environment: &Environment,
@@ -154,20 +153,20 @@ fn load_project(
     if root.as_mapping().is_none_or(indexmap::IndexMap::is_empty) && !journal.has_errors() {
         journal.push(
             Problem::new(Code::NoServices, root.place, &Path::Root, "the file is empty")
-                .hint("begin with `services:` and indent the services below it"),
+                .hint("start with `services:` and indent the services below it"),
         );
         return None;
     }
     schema::check::check_required(&root, journal);
     validate::validate(&root, journal);
-    // Variables that are left in the file are replaced in the name all the same.
+    // The name is interpolated even if interpolation is off for the rest of the file.
     let left = root.get("name").and_then(Node::as_text).is_some_and(|name| !interpolate && name.contains('$'));
     let source = Source { name: project_name.as_deref().filter(|_| left).or(source.name), ..source };
     let name = name::stack_name(source, environment, &root, journal);
     if let Some(version) = root.as_mapping().and_then(|top| top.get("version")) {
         let path = Path::Root.key("version");
         journal.push(
-            Problem::new(Code::ObsoleteVersion, version.key_place, &path, "`version` is obsolete and means nothing")
+            Problem::new(Code::ObsoleteVersion, version.key_place, &path, "`version` is obsolete and is ignored")
                 .hint("remove the line"),
         );
     }
@@ -175,8 +174,8 @@ fn load_project(
     Some(Project { root, name, disabled, profiles })
 }
 
-/// Removes the services that belong to profiles of which none is chosen, and returns their names and those of the profiles. A service that is
-/// named on the command line needs no profile.
+/// Removes the services that have no enabled profile, and returns their names and profiles. A service named on the
+/// command line needs no profile.
 fn choose_profiles(
     root: &mut Node,
     profiles: &[String],

@@ -1,4 +1,5 @@
-//! Pure. Converts texts to one canonical tree: parsing, variables, type check, long forms, `extends`, merging, `include`.
+//! Pure. Converts source files to one canonical tree: parsing, interpolation, type check, long forms, `extends`,
+//! merging, `include`.
 
 use std::collections::BTreeMap;
 
@@ -13,30 +14,30 @@ use crate::schema::check::check_file;
 use crate::source::{Environment, FileError, Files};
 use crate::tree::{Directive, Mapping, Node, Value, read};
 
-/// How many files may be included or extended one within the other.
+/// The maximum nesting depth of included or extended files.
 const MOST_NESTED_FILES: usize = 16;
-/// How many files may be read for one stack.
+/// The maximum number of files read for one stack.
 const MOST_FILES: usize = 2_000;
-/// How much text may be read for one stack, in bytes.
+/// The maximum total size of the files read for one stack, in bytes.
 const MOST_BYTES: usize = 16 << 20;
-/// How many services may extend one the other in a row.
+/// The maximum length of an `extends` chain.
 const MOST_EXTENSIONS: usize = 64;
-/// How many values `extends` may copy.
+/// The maximum number of values that `extends` may copy.
 const MOST_COPIES: usize = 500_000;
 
-/// What loading needs beside the texts.
+/// The context for loading files.
 pub(crate) struct Loader<'a> {
     pub reader: &'a dyn Files,
     /// The project's directory, absolute or empty.
     pub directory: &'a str,
-    /// Whether variables are replaced.
+    /// Whether variables are interpolated.
     pub interpolate: bool,
     pub journal: &'a mut Journal,
-    /// What was read and copied for `extends` and `include`.
+    /// The resources used so far by `extends` and `include`.
     pub spent: Spent,
 }
 
-/// What a stack costs, so that a small file cannot ask for much.
+/// Resource usage, tracked so that a small file cannot cause unbounded work.
 #[derive(Default)]
 pub(crate) struct Spent {
     files: usize,
@@ -44,16 +45,16 @@ pub(crate) struct Spent {
     copies: usize,
 }
 
-/// A text with its name.
+/// A file's name and contents.
 pub(crate) struct Text {
     pub name: String,
     pub text: String,
 }
 
-/// The variables that a file sees: `COMPOSE_PROJECT_NAME` has the name of the stack even where nothing sets it.
+/// The variables visible to a file. `COMPOSE_PROJECT_NAME` defaults to the stack name.
 pub(crate) struct Variables<'a> {
     pub environment: &'a Environment,
-    /// Weaker than the environment: the `env_file` of an include.
+    /// Variables from an include's `env_file`, which the environment overrides.
     pub weaker: BTreeMap<String, String>,
     pub project_name: Option<String>,
 }
@@ -70,9 +71,9 @@ impl Variables<'_> {
 }
 
 impl Loader<'_> {
-    /// One tree from several texts, with everything that they include. `directory` is where the relative paths of
-    /// included files start from, as seen from the project's directory; `None` for the project's own files. `None` when
-    /// nothing could be read.
+    /// Loads several files and their includes into one tree. `directory` is the base for relative paths in included
+    /// files, relative to the project directory, or `None` for the project's own files. Returns `None` if nothing could
+    /// be parsed.
     pub fn load(
         &mut self,
         texts: &[Text],
@@ -101,7 +102,7 @@ impl Loader<'_> {
         Some(merged)
     }
 
-    /// The canonical documents of one text, not merged. `None` when it is not YAML.
+    /// The unmerged canonical documents of one file, or `None` if it is not valid YAML.
     fn documents(&mut self, text: &Text, variables: &Variables<'_>) -> Option<Vec<Node>> {
         let file = self.journal.add_file(&text.name, &text.text, true);
         let mut documents = read::read(&text.text, file, self.journal)?;
@@ -113,9 +114,9 @@ impl Loader<'_> {
                         Code::UnknownTag,
                         document.place,
                         &Path::Root,
-                        "the tag `!reset` takes a key away, and this is the whole file",
+                        "the tag `!reset` removes a key and cannot apply to the whole file",
                     )
-                    .hint("write it behind the key that is to go, as in `ports: !reset []`"),
+                    .hint("put it after the key to remove, as in `ports: !reset []`"),
                 );
             }
             if self.interpolate {
@@ -128,9 +129,9 @@ impl Loader<'_> {
                             Code::NotAMapping,
                             document.place,
                             &Path::Root,
-                            format!("a stack file is a mapping, and this is {}", document.described()),
+                            format!("a stack file must be a mapping, but this is {}", document.described()),
                         )
-                        .hint("begin with `services:` and indent the services below it"),
+                        .hint("start with `services:` and indent the services below it"),
                     );
                     return None;
                 }
@@ -145,24 +146,22 @@ impl Loader<'_> {
     fn read_file(&mut self, path: &str) -> Result<String, FileError> {
         if paths::is_remote(path) {
             return Err(FileError::Other(
-                "files are not fetched from the network; copy it beside the stack file".to_owned(),
+                "files are not fetched from the network; copy it next to the stack file".to_owned(),
             ));
         }
         self.spent.files += 1;
         if self.spent.files > MOST_FILES {
-            return Err(FileError::Other(format!("more than {MOST_FILES} files are named")));
+            return Err(FileError::Other(format!("more than {MOST_FILES} files are referenced")));
         }
         let text = self.reader.read(&paths::join(self.directory, path))?;
         self.spent.bytes += text.len();
         if self.spent.bytes > MOST_BYTES {
-            return Err(FileError::Other(format!(
-                "the files of this stack have more than {MOST_BYTES} bytes together"
-            )));
+            return Err(FileError::Other(format!("the files of this stack exceed {MOST_BYTES} bytes in total")));
         }
         Ok(text)
     }
 
-    /// Replaces `extends` in every service of one document by what it extends.
+    /// Resolves `extends` in every service of one document.
     fn extend_services(&mut self, document: &mut Node, directory: &str, variables: &Variables<'_>, file: &str) {
         let names: Vec<String> = document
             .get("services")
@@ -224,7 +223,7 @@ impl Loader<'_> {
                     Code::ExtendsCycle,
                     place,
                     &path.key("extends"),
-                    format!("more than {MOST_EXTENSIONS} services extend one the other in a row"),
+                    format!("the `extends` chain is longer than {MOST_EXTENSIONS} services"),
                 )
                 .hint("move the common keys to one service, and extend that"),
             );
@@ -259,7 +258,7 @@ impl Loader<'_> {
         };
         chain.pop();
         let Some(mut base) = base else {
-            // What it would have had from the other service is not missing.
+            // Do not report keys as missing that the base service would have provided.
             let services = document.get("services").and_then(Node::as_mapping);
             if let Some(entry) = services.and_then(|services| services.get(name)) {
                 self.journal.settle(entry.key_place);
@@ -296,7 +295,7 @@ impl Loader<'_> {
                         &path.key("extends"),
                         format!("the file that this service extends cannot be read: {error}"),
                     )
-                    .hint("the path is relative to the directory of the file that names it"),
+                    .hint("the path is relative to the directory of the file that references it"),
                 );
                 return None;
             }
@@ -327,14 +326,14 @@ impl Loader<'_> {
                 Code::ExtendsCycle,
                 place,
                 &path.key("extends"),
-                format!("services extend each other in a circle: `{}`", names.join("` → `")),
+                format!("services extend each other in a cycle: `{}`", names.join("` → `")),
             )
             .hint("move the common keys to a service without `extends`"),
         );
     }
 
     fn report_unknown_base(&mut self, document: &Node, service: &str, file: &str, place: Place, path: &Path<'_>) {
-        // A name that a variable gave is not quoted.
+        // Do not quote a name that came from a variable.
         let written = self.journal.is_written(place, service);
         let shown = if written { format!("`{}`", crate::tree::shortened(service)) } else { "of that name".to_owned() };
         let problem = Problem::new(
@@ -347,11 +346,11 @@ impl Loader<'_> {
         let meant = did_you_mean(service, services.into_iter().flatten().map(|(key, _)| key.as_str()));
         self.journal.push(match meant {
             Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
-            None => problem.hint("add `file:` where the service is in another file"),
+            None => problem.hint("add `file:` if the service is in another file"),
         });
     }
 
-    /// The tree of a file with what it includes below it: the file's own definitions change the included ones.
+    /// Resolves a file's includes. The file's own definitions override the included ones.
     fn include(&mut self, mut own: Node, directory: &str, variables: &Variables<'_>, parents: &[String]) -> Node {
         let Some(includes) = own.as_mapping_mut().and_then(|mapping| mapping.shift_remove("include")) else {
             return own;
@@ -384,7 +383,7 @@ impl Loader<'_> {
                         Code::IncludeCycle,
                         include.place,
                         &path,
-                        format!("`{first}` is included by itself, through `{}`", parents.join("` → `")),
+                        format!("`{first}` includes itself through `{}`", parents.join("` → `")),
                     )
                     .hint("remove one of the includes"),
                 );
@@ -459,7 +458,8 @@ impl Loader<'_> {
         weaker
     }
 
-    /// Adds what an included file defines; two included files may define the same thing only if equally.
+    /// Adds an included file's definitions. Two included files may define the same name only if the definitions are
+    /// equal.
     fn import(&mut self, merged: &mut Node, included: Node, place: Place, path: &Path<'_>) {
         let Value::Mapping(included) = included.value else { return };
         let Some(target) = merged.as_mapping_mut() else { return };
@@ -490,10 +490,10 @@ impl Loader<'_> {
                                         Code::IncludeConflict,
                                         place,
                                         path,
-                                        format!("the {noun} `{name}` is included, and defined differently elsewhere"),
+                                        format!("the included {noun} `{name}` is defined differently elsewhere"),
                                     )
                                     .hint(format!(
-                                        "the other one is in line {} of `{}`; rename one of the two",
+                                        "the other definition is on line {} of `{}`; rename one of the two",
                                         own.key_place.line,
                                         self.journal.file_name(own.key_place.file)
                                     )),
@@ -507,7 +507,7 @@ impl Loader<'_> {
     }
 }
 
-/// Reports what is wrong with an environment file, at its line, without showing the line.
+/// Reports an error in an environment file at its line, without showing the line.
 pub(crate) fn report_environment_file(journal: &mut Journal, file: &str, text: &str, error: &dotenv::DotenvError) {
     let number = journal.add_file(file, text, false);
     let place = Place { file: number, line: error.line(), column: 1, length: 1 };
@@ -523,16 +523,18 @@ pub(crate) fn report_environment_file(journal: &mut Journal, file: &str, text: &
     );
 }
 
-/// The fragment of a bad reference may be a piece of a secret.
+/// Describes a template error without quoting the bad reference, which may be part of a secret.
 fn template_cause(cause: &(dyn std::error::Error + 'static)) -> String {
     match cause.downcast_ref::<crate::template::TemplateError>() {
-        Some(crate::template::TemplateError::Invalid { .. }) => "a `$` in it begins no variable reference".to_owned(),
+        Some(crate::template::TemplateError::Invalid { .. }) => {
+            "it contains a `$` that does not start a valid variable reference".to_owned()
+        }
         _ => cause.to_string(),
     }
 }
 
-/// Gives the variables of included services that have no value the one that the include's environment files say: they
-/// are known to the included files alone.
+/// Fills in valueless variables of included services from the include's environment files, which only the included
+/// files can see.
 fn look_up_variables(included: &mut Node, variables: &Variables<'_>) {
     let services = included.as_mapping_mut().and_then(|top| top.get_mut("services"));
     for (_, entry) in services.and_then(|entry| entry.node.as_mapping_mut()).into_iter().flatten() {
@@ -554,7 +556,7 @@ fn prefix_paths(document: &mut Node, directory: &str) {
     crate::resolve::relative_paths(document, &|path| paths::join(directory, path));
 }
 
-/// How many values a tree has; a long text counts as several.
+/// The number of values in a tree. A long string counts as several.
 fn count(node: &Node) -> usize {
     match &node.value {
         Value::Text(text) => 1 + text.len() / 64,
@@ -569,7 +571,7 @@ fn service_mut<'n>(document: &'n mut Node, name: &str) -> Option<&'n mut Node> {
     services.node.as_mapping_mut()?.get_mut(name).map(|entry| &mut entry.node)
 }
 
-/// What is of no use to the service that extends.
+/// Removes the keys that an extending service does not inherit.
 fn strip_for_extension(base: &mut Node) {
     strip_directives(base);
     if let Some(mapping) = base.as_mapping_mut() {

@@ -12,12 +12,12 @@ use crate::diagnostic::Path;
 use crate::schema::check::as_boolean;
 use crate::tree::{Directive, Mapping, Node, Value};
 
-/// The tree that `base` is after `change`.
+/// Merges `change` over `base`.
 pub(crate) fn merge(base: Node, change: Node) -> Node {
     merge_at(base, change, &Path::Root)
 }
 
-/// The tree that one service is after `change`, as `extends` needs it.
+/// Merges one service over another, for `extends`.
 pub(crate) fn merge_service(base: Node, change: Node) -> Node {
     let services = Path::Key(&Path::Root, "services");
     merge_at(base, change, &Path::Key(&services, "x"))
@@ -25,7 +25,8 @@ pub(crate) fn merge_service(base: Node, change: Node) -> Node {
 
 fn merge_at(base: Node, change: Node, path: &Path<'_>) -> Node {
     match change.directive {
-        // It stays as a mark: what it resets may be in an included file, which comes below both. The mark goes at the end.
+        // Keep the directive, because its target may be in an included file that is merged in later. It is stripped at
+        // the end.
         Some(Directive::Reset | Directive::Override) => return change,
         None => {}
     }
@@ -73,7 +74,7 @@ fn merge_mappings(mut base: Mapping, change: Mapping, path: &Path<'_>) -> Mappin
     base
 }
 
-/// Removes what is reset, and the tags, once everything is merged.
+/// Removes reset values and all tags once everything is merged.
 pub(crate) fn strip_directives(node: &mut Node) {
     node.directive = None;
     match &mut node.value {
@@ -89,7 +90,7 @@ pub(crate) fn strip_directives(node: &mut Node) {
     }
 }
 
-/// Drops from every list what is in it twice.
+/// Removes duplicates from every list.
 pub(crate) fn unique_lists(node: &mut Node) {
     unique_lists_at(node, &Path::Root);
 }
@@ -106,7 +107,7 @@ fn unique_lists_at(node: &mut Node, path: &Path<'_>) {
     }
 }
 
-/// The keys from the root to here.
+/// The keys from the root to this node.
 fn segments<'a>(path: &'a Path<'a>) -> Vec<&'a str> {
     match path {
         Path::Root => Vec::new(),
@@ -123,17 +124,17 @@ fn segments<'a>(path: &'a Path<'a>) -> Vec<&'a str> {
     }
 }
 
-/// Whether a later value takes the place of an earlier one as a whole.
+/// Whether a later value replaces an earlier one instead of merging with it.
 fn replaces(path: &Path<'_>, base: &Node, change: &Node) -> bool {
     match segments(path).as_slice() {
         ["services", _, "command" | "entrypoint"] | ["services", _, "healthcheck", "test"] => true,
         ["services", _, "ulimits", _] | ["services", _, "build", "ulimits", _] => true,
-        // What somebody else made is not made from what an earlier file says.
+        // An external resource does not inherit an earlier file's definition.
         ["networks" | "volumes" | "configs" | "secrets", _] => {
             let external = |node: &Node| node.get("external").and_then(as_boolean).unwrap_or(false);
             external(change) && !external(base)
         }
-        // Options belong to their driver.
+        // Options are specific to their driver.
         ["services", _, "logging"] => {
             let driver = |node: &Node| node.get("driver").and_then(Node::scalar_text);
             matches!((driver(base), driver(change)), (Some(old), Some(new)) if old != new)
@@ -142,18 +143,18 @@ fn replaces(path: &Path<'_>, base: &Node, change: &Node) -> bool {
     }
 }
 
-/// How an item of a list is recognised in another file, by the list's path.
+/// How list items are matched across files, depending on the list's path.
 #[derive(Clone, Copy)]
 enum Identity {
     /// By its whole value.
     Value,
-    /// By one of these keys, the first that is there.
+    /// By the first of these keys that is present.
     Key(&'static [&'static str]),
     /// By all of these keys.
     Keys(&'static [&'static str]),
-    /// By what is before its `=`.
+    /// By the part before `=`.
     Name,
-    /// By this key; items of one identity are merged.
+    /// By this key; matching items are merged.
     Merged(&'static str),
 }
 
@@ -189,8 +190,8 @@ fn identity(path: &Path<'_>) -> Option<Identity> {
     }
 }
 
-/// Removes the ports of an earlier file that a later file publishes for something else: one port of the hosts cannot
-/// lead to two places.
+/// Removes an earlier file's ports that a later file publishes for another target, because a host port can have only
+/// one.
 fn give_way(earlier: &mut Vec<Node>, later: &[Node]) {
     let published = |port: &Node| {
         let text = |key: &str| port.get(key).and_then(Node::scalar_text).unwrap_or_default();
@@ -205,7 +206,7 @@ fn give_way(earlier: &mut Vec<Node>, later: &[Node]) {
     });
 }
 
-/// Of items with one identity, the last one counts, at the place of the first.
+/// Deduplicates items by identity: the last one wins and takes the position of the first.
 fn unique_items(items: Vec<Node>, path: &Path<'_>) -> Vec<Node> {
     let Some(identity) = identity(path) else { return items };
     let mut unique: IndexMap<String, Node> = IndexMap::with_capacity(items.len());

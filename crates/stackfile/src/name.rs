@@ -7,8 +7,8 @@ use crate::diagnostic::{Journal, Path, Place, Problem};
 use crate::source::{Environment, Source};
 use crate::tree::Node;
 
-/// What `${COMPOSE_PROJECT_NAME}` stands for: the name from the command line, the environment, or the directory. A `name:`
-/// in the file is found by looking at its lines, because variables are replaced before the file is understood.
+/// The value of `${COMPOSE_PROJECT_NAME}`: the name from the command line, the environment, or the directory. A `name:`
+/// in the file is found by scanning its lines, because interpolation runs before parsing.
 pub(crate) fn before_interpolation(source: Source<'_>, environment: &Environment) -> Option<String> {
     if let Some(name) = source.name {
         return Some(name.to_owned());
@@ -28,7 +28,7 @@ pub(crate) fn before_interpolation(source: Source<'_>, environment: &Environment
         .or_else(|| Some(normalized(source.directory)).filter(|name| !name.is_empty()))
 }
 
-/// Whether nothing but the directory gives the stack a name.
+/// Whether the stack name defaults to the directory name.
 pub(crate) fn is_of_directory(source: Source<'_>, environment: &Environment, root: &Node) -> bool {
     let is_given = |name: Option<&str>| name.is_some_and(|name| !name.is_empty());
     source.name.is_none()
@@ -36,7 +36,7 @@ pub(crate) fn is_of_directory(source: Source<'_>, environment: &Environment, roo
         && !is_given(root.get("name").and_then(Node::as_text))
 }
 
-/// The name of the stack, by the precedence that the explanation of [`Code::StackName`] gives.
+/// The stack name, with the precedence described by [`Code::StackName`].
 pub(crate) fn stack_name(
     source: Source<'_>,
     environment: &Environment,
@@ -60,7 +60,7 @@ pub(crate) fn stack_name(
             );
             return None;
         }
-        (name, Place::default(), "from the name of the directory")
+        (name, Place::default(), "from the directory name")
     };
     match text.parse() {
         Ok(name) => Some(name),
@@ -75,21 +75,21 @@ pub(crate) fn stack_name(
                 Code::StackName,
                 place,
                 &path,
-                format!("{shown}{origin} cannot be the name of a stack: {reason}"),
+                format!("{shown}{origin} is not a valid stack name: {reason}"),
             );
             let better = normalized(&text);
             let secret = place != Place::default() && written.is_some_and(|node| node.interpolated);
             journal.push(if better.is_empty() || better == text || secret {
                 problem.hint("use lower-case letters, digits, `-` and `_`")
             } else {
-                problem.hint(format!("`{better}` could be"))
+                problem.hint(format!("`{better}` would be valid"))
             });
             None
         }
     }
 }
 
-/// A text to a name as the specification does it with the name of a directory: lower case, without other characters.
+/// Normalizes a string as the specification does for directory names: lower case, with invalid characters removed.
 pub(crate) fn normalized(text: &str) -> String {
     let last = text.trim_end_matches('/').rsplit('/').next().unwrap_or_default();
     let kept: String = last

@@ -3,7 +3,7 @@
 use crate::source::Environment;
 use crate::tree::{Mapping, Node, Value, insert};
 
-/// Writes out what is understood.
+/// Makes implicit defaults explicit.
 pub(crate) fn normalize(root: &mut Node, project: &str, environment: &Environment) {
     let Some(top) = root.as_mapping_mut() else { return };
     let mut uses_default = false;
@@ -66,7 +66,7 @@ fn build(service: &mut Mapping, environment: &Environment) {
     }
 }
 
-/// Gives the variables that have no value the one that they have outside.
+/// Fills in valueless variables from the outside environment.
 fn look_up(mapping: &mut Mapping, key: &str, environment: &Environment) {
     let variables = mapping.get_mut(key).and_then(|entry| entry.node.as_mapping_mut());
     for (name, entry) in variables.into_iter().flatten() {
@@ -132,7 +132,7 @@ fn dependencies(service: &mut Mapping) {
     }
 }
 
-/// A service without networks is on the default one. Whether any network of a service is the default one.
+/// Attaches a service without networks to the default one. Returns whether the service uses the default network.
 fn default_network(service: &mut Mapping, place: crate::diagnostic::Place) -> bool {
     if service.contains_key("network_mode") || service.contains_key("provider") {
         return false;

@@ -1,8 +1,8 @@
-//! Pure. Path operations on texts, without a file system.
+//! Pure. Lexical path operations, without filesystem access.
 
 pub(crate) use stack_units::path::clean;
 
-/// `path` as seen from `directory`; an absolute one stays, and so does one below somebody's home (`~`).
+/// Resolves `path` against `directory`. Absolute paths and paths that start with `~` are unchanged.
 pub(crate) fn join(directory: &str, path: &str) -> String {
     if path.starts_with('~') || is_remote(path) {
         return path.to_owned();
@@ -10,7 +10,7 @@ pub(crate) fn join(directory: &str, path: &str) -> String {
     if path.starts_with('/') || directory.is_empty() { clean(path) } else { clean(&format!("{directory}/{path}")) }
 }
 
-/// Whether a path, which may have been cleaned, is the address of something elsewhere: `https://…`, `oci://…`, `git@…`.
+/// Whether a possibly cleaned path is a remote address: `https://…`, `oci://…`, `git@…`.
 pub(crate) fn is_remote(path: &str) -> bool {
     let scheme = path.split_once(":/").is_some_and(|(scheme, _)| {
         scheme.len() > 1 && scheme.bytes().all(|byte| byte.is_ascii_alphabetic() || byte == b'+')

@@ -4,7 +4,7 @@ use std::fmt::Write;
 
 use crate::tree::{Node, Value, scalar};
 
-/// The tree as a YAML document. `dollars_doubled`: dollar signs in it mean themselves and are no variables.
+/// Prints the tree as a YAML document. `dollars_doubled` escapes literal dollar signs as `$$`.
 pub(crate) fn yaml(root: &Node, dollars_doubled: bool) -> String {
     let mut text = String::new();
     block(root, 0, dollars_doubled, &mut text);
@@ -14,7 +14,7 @@ pub(crate) fn yaml(root: &Node, dollars_doubled: bool) -> String {
     text
 }
 
-/// A value after its key or dash: a scalar on the same line, a collection on lines of its own.
+/// Prints a value after its key or dash: a scalar on the same line, a collection on the following lines.
 fn block(node: &Node, indent: usize, dollars: bool, text: &mut String) {
     match &node.value {
         Value::Mapping(mapping) if !mapping.is_empty() => {
@@ -72,7 +72,7 @@ fn flow(node: &Node, dollars: bool) -> String {
     }
 }
 
-/// A text without quotes where every YAML reader takes it for a text, else in double quotes.
+/// Prints a string unquoted if every YAML parser reads it as a string, and double-quoted otherwise.
 fn quoted(text: &str) -> String {
     let plain = text.starts_with(|first: char| first.is_ascii_alphabetic() || matches!(first, '/' | '_'))
         && !text.ends_with(' ')
@@ -82,7 +82,7 @@ fn quoted(text: &str) -> String {
     if plain {
         return text.to_owned();
     }
-    // JSON's strings are YAML's double-quoted ones, but for a few characters that YAML does not take as they are.
+    // A JSON string is a valid double-quoted YAML string, except for a few characters that YAML requires to be escaped.
     let json = serde_json::Value::String(text.to_owned()).to_string();
     json.chars().fold(String::with_capacity(json.len()), |mut out, character| {
         let code = u32::from(character);

@@ -1,5 +1,5 @@
-//! Pure. The support of every key of the Compose Specification, as a documentation page and as a JSON Schema for editors. Both
-//! derive from the tables of the parser.
+//! Pure. The support status of every Compose Specification key, as a documentation page and as a JSON Schema for
+//! editors. Both derive from the parser's tables.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -9,30 +9,28 @@ use serde_json::{Map, Value, json};
 
 use crate::schema::{Field, Object, STACK, Shape, Support};
 
-/// What becomes of a key.
+/// How a key is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Treatment {
-    /// It does what the specification says.
+    /// Works as specified.
     Applied,
-    /// Accepted, but it does not do all that it does on one host; a warning says what not.
+    /// Accepted with only partial effect; a warning explains what is missing.
     Noted,
-    /// Refused, with the reason and what to do instead.
+    /// Rejected, with a reason and an alternative.
     Refused,
 }
 
 /// One key of the specification.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct ReferenceEntry {
-    /// From the top of the file; `*` is a name of the user's, `[]` an item of a list: `services.*.ports[].target`.
+    /// The path from the root, where `*` is a user-defined name and `[]` a list item: `services.*.ports[].target`.
     pub path: String,
-    /// What it takes, in words.
+    /// A description of the accepted type.
     pub takes: String,
-    /// What becomes of it.
     pub treatment: Treatment,
-    /// The note, or the reason and the alternative; empty for what is applied.
+    /// The note, or the reason and the alternative. Empty for applied keys.
     pub remark: String,
-    /// What it is for.
     pub description: &'static str,
 }
 
@@ -77,7 +75,7 @@ fn shape_entries(shape: &Shape, path: &str, entries: &mut Vec<ReferenceEntry>) {
     }
 }
 
-/// The page of the documentation that lists every key.
+/// Generates the documentation page that lists every key.
 #[must_use]
 pub fn reference_page() -> String {
     let entries = reference();
@@ -116,7 +114,7 @@ fn table<'a>(page: &mut String, title: &str, entries: impl Iterator<Item = &'a R
     let cell = |text: &str| text.replace('|', "\\|");
     let mut shown: BTreeMap<&str, &str> = BTreeMap::new();
     for entry in entries {
-        // Keys of one kind share a remark: it stands at the first of them.
+        // Related keys share a remark, which is printed only for the first of them.
         let first = *shown.entry(&entry.remark).or_insert(&entry.path);
         let remark =
             if entry.remark.is_empty() || first == entry.path { entry.remark.clone() } else { format!("as `{first}`") };
@@ -151,7 +149,7 @@ pub fn json_schema() -> Value {
     schema
 }
 
-/// What the text of a variable looks like: editors see files before variables are replaced.
+/// Also allows variable references, because editors see files before interpolation.
 fn with_variables(schema: Value) -> Value {
     json!({"anyOf": [schema, {"type": "string", "pattern": "\\$"}]})
 }
@@ -184,7 +182,7 @@ fn object_schema(object: &'static Object) -> Value {
     schema
 }
 
-/// A mapping that may be empty as one schema and not as two: editors then say what is wrong inside of it.
+/// Expresses an optional mapping as one schema instead of two alternatives, so editors report errors inside it.
 fn or_nothing(shapes: &[Shape]) -> Option<Value> {
     let [Shape::Object(object), Shape::Null] = shapes else { return None };
     let mut schema = object_schema(object);

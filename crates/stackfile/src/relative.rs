@@ -1,7 +1,7 @@
-//! Pure. Relative mounts: paths of the client, which no host has. Each becomes a named volume that the client ships its files into.
-//! A small file that no service can write becomes a config.
+//! Pure. Relative mounts: client paths that do not exist on the hosts. Each becomes a named volume that the client
+//! ships its files into. A small file that no service can write becomes a config.
 //!
-//! The name of a volume depends on the stack file alone, never on the client's disk.
+//! A volume's name depends only on the stack file, never on the client's disk.
 
 use std::collections::BTreeSet;
 
@@ -17,16 +17,16 @@ use crate::schema::check::as_boolean;
 use crate::source::{Files, Found, FoundFile};
 use crate::tree::{Mapping, Node, insert};
 
-/// A path of the client that a volume backs.
+/// A client path that is backed by a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MountedPath {
     /// The key of the volume in the stack.
     pub volume: String,
-    /// Normalised: `./data`.
+    /// The normalised source, such as `./data`.
     pub source: String,
-    /// On the client. It may begin with `~`.
+    /// The path on the client. It may start with `~`.
     pub path: String,
-    /// The client has a file or directory there.
+    /// Whether the path exists on the client.
     pub exists: bool,
     /// A service mounts it without `:ro`.
     pub writable: bool,
@@ -36,7 +36,7 @@ pub struct MountedPath {
 struct Usage {
     mounted: MountedPath,
     found: Found,
-    /// Of the first mount.
+    /// The span of the first mount.
     place: Place,
 }
 
@@ -52,7 +52,7 @@ impl Usage {
     }
 }
 
-/// Replaces the relative mounts of all services. Unsupported ones stay, and `lower` refuses them.
+/// Replaces the relative mounts of all services. Unsupported ones are left for `lower` to reject.
 pub(crate) fn replace(root: &mut Node, directory: &str, reader: &dyn Files, journal: &mut Journal) -> Vec<MountedPath> {
     let mut usages = usages(root, directory, reader);
     usages.retain(|_, usage| usage.is_supported());
@@ -92,7 +92,7 @@ pub(crate) fn mark(spec: &mut StackSpec, paths: &[MountedPath]) {
     }
 }
 
-/// By the path on the client, in the order of the file.
+/// The mounts grouped by client path, in file order.
 fn usages(root: &Node, directory: &str, reader: &dyn Files) -> IndexMap<String, Usage> {
     let section = |name: &str| root.get(name).and_then(Node::as_mapping).into_iter().flatten();
     let mut keys: BTreeSet<String> = section("configs").chain(section("volumes")).map(|(key, _)| key.clone()).collect();
@@ -138,14 +138,16 @@ fn new_key(written: &str, taken: &mut BTreeSet<String>) -> String {
     key
 }
 
-/// Once the stack is removed, no controller can notice that two paths have swapped their volumes.
+/// Warns about names that depend on file order. After a stack is removed, controllers cannot detect that two paths have
+/// swapped volumes.
 fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
     let mut first_by_key: IndexMap<String, &MountedPath> = IndexMap::new();
     for Usage { mounted, place, .. } in usages.values() {
         let first = *first_by_key.entry(new_key(&mounted.source, &mut BTreeSet::new())).or_insert(mounted);
         if first != mounted && (first.writable || mounted.writable) {
             let message = format!(
-                "`{}` has the volume `{}`, and `{}` has `{}`: their order in the file decides, so keep it",
+                "`{}` uses the volume `{}`, and `{}` uses `{}`: these names depend on their order in the file, so \
+                 do not change it",
                 first.source, first.volume, mounted.source, mounted.volume
             );
             journal.push(Problem::new(Code::Noted, *place, &Path::Root.key("services"), message));
@@ -153,7 +155,7 @@ fn note_collisions(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
     }
 }
 
-/// Compose shows the writes below one path in the other one, too.
+/// Warns about nested paths, because in Compose writes under one are also visible in the other.
 fn note_nested(usages: &IndexMap<String, Usage>, journal: &mut Journal) {
     for inner in usages.values().filter(|usage| !matches!(usage.found, Found::File(_))) {
         let above = std::path::Path::new(&inner.mounted.path).ancestors().skip(1);
@@ -197,7 +199,7 @@ fn replace_in_service(service: &mut Mapping, directory: &str, usages: &IndexMap<
     }
 }
 
-/// The source and target of a mount of a path of the client. `~user` and Windows paths are not supported.
+/// The source and target of a bind mount of a client path. `~user` and Windows paths are not supported.
 fn relative_bind(item: &Node) -> Option<(&str, &str)> {
     let text = |key: &str| item.get(key).and_then(Node::as_text);
     let source = text("source").filter(|source| !source.is_empty())?;

@@ -1,4 +1,4 @@
-//! Pure. Prints diagnostics for a terminal, with the underlined text and the remedy.
+//! Pure. Renders diagnostics for a terminal, with the offending text underlined and a hint.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -52,7 +52,7 @@ pub fn render(diagnostic: &Diagnostic) -> String {
     text
 }
 
-/// All of them, and a last line that counts them. Empty for none.
+/// Renders all diagnostics and a final line with their count. Empty if there are none.
 #[must_use]
 pub fn render_all(diagnostics: &[Diagnostic]) -> String {
     let mut text = String::new();
@@ -71,7 +71,7 @@ pub fn render_all(diagnostics: &[Diagnostic]) -> String {
     text
 }
 
-/// All of them in the format SARIF 2.1.0, which code hosts and editors read. `version` is the tool's.
+/// Renders all diagnostics as SARIF 2.1.0, for code hosts and editors. `version` is the tool's version.
 #[must_use]
 pub fn sarif(diagnostics: &[Diagnostic], version: &str) -> Value {
     let codes: BTreeSet<Code> = diagnostics.iter().map(|diagnostic| diagnostic.code).collect();
@@ -115,7 +115,7 @@ pub fn sarif(diagnostics: &[Diagnostic], version: &str) -> Value {
 /// At most this many characters of a line are shown, around the offending text.
 const LINE_WIDTH: usize = 120;
 
-/// The line (shortened around the offending text where it is long) and the marks under it.
+/// The source line, truncated around the offending text if it is long, and its underline.
 fn excerpt(line: &str, column: u32, length: u32) -> (String, String) {
     let characters: Vec<char> = line.chars().collect();
     let column = usize::try_from(column).unwrap_or(1).max(1) - 1;
@@ -147,7 +147,7 @@ fn excerpt(line: &str, column: u32, length: u32) -> (String, String) {
     (shown, marks)
 }
 
-/// Without control characters, which could move the cursor of a terminal.
+/// Removes control characters, which could move the terminal's cursor.
 fn printable(text: &str) -> String {
     text.chars()
         .map(|character| if character.is_control() && character != '\n' { '\u{fffd}' } else { character })
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn sarif_names_the_place_and_the_rule() {
+    fn sarif_has_the_location_and_the_rule() {
         let sarif = sarif(&[diagnostic("    imgae: nginx", 5, 5)], "1.0");
         let result = &sarif["runs"][0]["results"][0];
         assert_eq!(result["ruleId"], "E0301");
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_line_is_shortened_around_the_place() {
+    fn a_long_line_is_truncated_around_the_error() {
         let line = format!("{}x{}", "a".repeat(500), "b".repeat(500));
         let text = render(&diagnostic(&line, 501, 1));
         assert!(text.lines().all(|line| line.chars().count() < 140), "{text}");

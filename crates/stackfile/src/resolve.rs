@@ -1,9 +1,9 @@
-//! Pure. Finds the values of a canonical tree that are paths of the deploying computer.
+//! Pure. Finds the values in a canonical tree that are paths on the deploying machine.
 
 use crate::short::volume;
 use crate::tree::{Mapping, Node, Value};
 
-/// Changes every relative path of the deploying computer. What names an image, an address or a volume is none.
+/// Rewrites every relative local path. Image names, URLs and volume names are left unchanged.
 pub(crate) fn relative_paths(root: &mut Node, change: &dyn Fn(&str) -> String) {
     let Some(top) = root.as_mapping_mut() else { return };
     each(top, "services", &mut |service| {
@@ -66,7 +66,7 @@ fn service_paths(service: &mut Mapping, change: &dyn Fn(&str) -> String) {
         }
     }
     if let Some(extends) = service.get_mut("extends").and_then(|entry| entry.node.as_mapping_mut()) {
-        // Read relative to the file that names it, before this.
+        // Already resolved relative to the file that references it.
         let _ = extends;
     }
     if let Some(Value::Sequence(items)) = service.get_mut("volumes").map(|entry| &mut entry.node.value) {
@@ -94,7 +94,7 @@ fn service_paths(service: &mut Mapping, change: &dyn Fn(&str) -> String) {
     }
 }
 
-/// Changes the path under a key.
+/// Rewrites the path under a key.
 fn path(mapping: &mut Mapping, key: &str, change: &dyn Fn(&str) -> String) {
     if let Some(entry) = mapping.get_mut(key) {
         text(&mut entry.node, change);
@@ -113,7 +113,7 @@ fn text(node: &mut Node, change: &dyn Fn(&str) -> String) {
     }
 }
 
-/// A build context, which may be an address.
+/// Rewrites a build context unless it is a URL.
 fn context(node: &mut Node, change: &dyn Fn(&str) -> String) {
     let is_address = node.as_text().is_some_and(|context| {
         context.contains("://")

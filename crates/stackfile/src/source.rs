@@ -1,51 +1,50 @@
-//! Pure. The input: texts, variables, and access to further files.
+//! Pure. The parser's input: files, variables, and access to additional files.
 
 use std::collections::BTreeMap;
 
 /// Why a file could not be read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FileError {
-    /// There is no such file.
     #[error("there is no such file")]
     NotFound,
-    /// Anything else, in words: `it is a directory`, `permission denied`, `it is not UTF-8 text`.
+    /// Any other error, as a message: `it is a directory`, `permission denied`, `it is not UTF-8 text`.
     #[error("{0}")]
     Other(String),
 }
 
-/// Reads further files that a stack file names. Implemented by the command line with the real file system, and by tests
+/// Reads the additional files that a stack file references. The CLI implements it with the real filesystem, and tests
 /// with a map.
 pub trait Files {
-    /// The text of a file. The path is as written in the stack file, joined to [`Source::directory`] where it is
-    /// relative; it may begin with `~`.
+    /// Reads a text file. The path is as written in the stack file, joined to [`Source::directory`] if it is relative;
+    /// it may start with `~`.
     ///
     /// # Errors
-    /// When there is no such file, or it cannot be read as UTF-8 text.
+    /// Fails if the file is missing, unreadable or not UTF-8.
     fn read(&self, path: &str) -> Result<String, FileError>;
 
-    /// What a file holds, which need not be text: a secret or a config. No more than one byte above
-    /// [`stack_model::Content::LARGEST`] need be read.
+    /// Reads a possibly binary file, for a secret or config. It is enough to read one byte more than
+    /// [`stack_model::Content::LARGEST`].
     ///
     /// # Errors
-    /// When there is no such file, or it cannot be read.
+    /// Fails if the file is missing or unreadable.
     fn read_bytes(&self, path: &str) -> Result<Vec<u8>, FileError> {
         self.read(path).map(String::into_bytes)
     }
 
-    /// What is at a path: a mount may name a file or a directory beside the stack file.
+    /// The file type at a path, for mounts of a file or directory next to the stack file.
     fn look(&self, _path: &str) -> Found {
         Found::Unknown
     }
 }
 
-/// What is at a path.
+/// The file type at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// This reader does not tell, or cannot.
+    /// This reader cannot determine it.
     Unknown,
     /// The path does not exist.
     Nothing,
-    /// One file.
+    /// A regular file.
     File(FoundFile),
     /// A directory. The list may be empty: the content of a directory never changes the specification.
     Directory(Vec<FoundFile>),
@@ -56,15 +55,14 @@ pub enum Found {
 /// A file at a path.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FoundFile {
-    /// Relative to the directory that was asked for; empty for a file that was.
+    /// Relative to the requested directory; empty if the requested path is the file itself.
     pub path: String,
-    /// Its size.
     pub bytes: u64,
     /// Whether its owner may execute it.
     pub is_executable: bool,
 }
 
-/// There are no further files.
+/// A reader without any files.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct NoFiles;
 
@@ -85,23 +83,22 @@ impl Files for BTreeMap<String, String> {
 pub struct SourceFile<'a> {
     /// For diagnostics: the path as the user gave it, or `-` for standard input.
     pub name: &'a str,
-    /// What it says.
     pub text: &'a str,
 }
 
-/// What is to be parsed.
+/// The parser's input.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
-    /// The stack files; each changes what the ones before it say.
+    /// The stack files; later ones override earlier ones.
     pub files: &'a [SourceFile<'a>],
-    /// The absolute path of the directory that relative paths start from: that of the first file. May be empty when
-    /// there is none (standard input). Its last part is the stack's name where nothing else names it.
+    /// The absolute base directory for relative paths, which is that of the first file. May be empty for stdin. Its
+    /// last component is the default stack name.
     pub directory: &'a str,
-    /// The stack's name from the command line, which wins over every other.
+    /// The stack name from the command line, which takes precedence.
     pub name: Option<&'a str>,
-    /// The profiles that are chosen, beside those of the variable COMPOSE_PROFILES; `*` is all of them.
+    /// The enabled profiles, in addition to those in COMPOSE_PROFILES; `*` enables all.
     pub profiles: &'a [String],
-    /// Reads the further files that the stack files name.
+    /// Reads the additional files that the stack files reference.
     pub reader: &'a dyn Files,
 }
 
@@ -112,7 +109,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// The variables of the process, which win, over those of `.env` and of files given with `--env-file`.
+    /// Combines the process environment with `.env` and `--env-file` files. The process environment takes precedence.
     pub fn new(
         process: impl IntoIterator<Item = (String, String)>,
         files: impl IntoIterator<Item = (String, String)>,

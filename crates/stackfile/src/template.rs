@@ -1,40 +1,39 @@
-//! Pure. Variables in a text: `$NAME`, `${NAME}`, and the operators of the Compose Specification.
+//! Pure. Variable interpolation: `$NAME`, `${NAME}`, and the operators of the Compose Specification.
 //!
-//! Values of variables are not expanded again.
+//! Variable values are not expanded again.
 
-/// How deeply references may be nested in the defaults of others.
+/// The maximum nesting depth of references within defaults.
 const MOST_DEPTH: usize = 32;
-/// The longest text that variables may give, in bytes: variables of variables can double at every step.
+/// The maximum size of an expanded string in bytes, because chained variables can double it at every step.
 const MOST_BYTES: usize = 1 << 20;
 
-/// Why a text with variables cannot be evaluated. The fields hold what the file says, never what a variable holds.
+/// An interpolation error. The fields hold only text from the file, never variable values.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum TemplateError {
-    /// Not one of the forms.
+    /// A malformed reference.
     #[error("`{fragment}` is not a variable reference")]
     Invalid {
-        /// From its dollar sign on, shortened.
+        /// The text from the dollar sign on, truncated.
         fragment: String,
-        /// Where the fragment begins, in bytes.
+        /// The byte offset of the fragment.
         offset: usize,
     },
     /// `${NAME:?message}`, and the variable is not set or, with the colon, empty.
     #[error("the variable `{name}` must be set{}{message}", if message.is_empty() { "" } else { ": " })]
     Required {
-        /// The variable.
         name: String,
-        /// What the file says about it.
+        /// The error message from the file.
         message: String,
     },
-    /// References in defaults of references, more than 32 of them.
+    /// References are nested more than 32 deep.
     #[error("variable references are nested more than {MOST_DEPTH} deep")]
     TooDeep,
     /// The result is longer than 1 MiB.
-    #[error("the variables give a text of more than {MOST_BYTES} bytes")]
+    #[error("the variables expand to more than {MOST_BYTES} bytes")]
     TooLong,
 }
 
-/// The text with every variable replaced, and the names of those that had neither a value nor a default.
+/// Returns the interpolated string, and the names of variables that had neither a value nor a default.
 pub(crate) fn substitute(
     text: &str,
     lookup: &dyn Fn(&str) -> Option<String>,
@@ -112,7 +111,7 @@ fn reference(
         Some(operator) => (true, operator),
         None => (false, operation),
     };
-    // With the colon, an empty value counts as none.
+    // With the colon, an empty value counts as unset.
     let value = value.filter(|value| !(colon && value.is_empty()));
     let Some(kind) = operator.chars().next().filter(|kind| matches!(kind, '-' | '+' | '?')) else {
         return Err(invalid());
@@ -128,29 +127,27 @@ fn reference(
     }
 }
 
-/// One variable that a text refers to.
+/// One variable reference in a string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Reference<'a> {
-    /// The variable.
     pub name: &'a str,
-    /// What is done where it has a value, or has none.
     pub operator: Operator<'a>,
 }
 
-/// What a reference says beside the name; the texts are as written, variables in them not replaced.
+/// The modifier of a reference. Its operand is verbatim, not interpolated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operator<'a> {
     /// `$NAME`, `${NAME}`.
     None,
-    /// `${NAME-text}`, `${NAME:-text}`: what stands in for it.
+    /// `${NAME-text}`, `${NAME:-text}`: the value used if it is unset.
     Default(&'a str),
-    /// `${NAME+text}`, `${NAME:+text}`: what takes its place where it is set.
+    /// `${NAME+text}`, `${NAME:+text}`: the value used if it is set.
     Alternative(&'a str),
     /// `${NAME?text}`, `${NAME:?text}`: it must be set.
     Required,
 }
 
-/// Visits every variable that a text refers to, those within defaults too. What is no reference is passed over.
+/// Visits every variable reference in a string, including those within defaults. Malformed references are skipped.
 pub(crate) fn references<'a>(text: &'a str, visit: &mut dyn FnMut(Reference<'a>)) {
     visit_references(text, 0, visit);
 }
@@ -204,8 +201,7 @@ pub(crate) fn name_prefix(text: &str) -> &str {
     &text[..end]
 }
 
-/// What is before the brace that closes the one just opened, and what is after it. Pairs of braces within count as
-/// text, as in `${A:-{"key": 1}}`.
+/// Splits at the brace that closes the one just opened. Nested brace pairs count as text, as in `${A:-{"key": 1}}`.
 fn braced(text: &str) -> Option<(&str, &str)> {
     let mut depth = 0usize;
     for (at, byte) in text.bytes().enumerate() {
@@ -216,7 +212,7 @@ fn braced(text: &str) -> Option<(&str, &str)> {
             _ => {}
         }
     }
-    // A lone brace within: only references are paired.
+    // The braces are unbalanced, so match only those of references.
     let mut depth = 0usize;
     let mut last = 0;
     for (at, byte) in text.bytes().enumerate() {
@@ -274,12 +270,12 @@ mod tests {
     }
 
     #[test]
-    fn values_are_not_looked_at_again() {
+    fn values_are_not_expanded_again() {
         assert_eq!(with("$A ${A} ${B:-$A}", &[("A", "$B${C}")]).unwrap(), "$B${C} $B${C} $B${C}");
     }
 
     #[test]
-    fn the_place_of_a_bad_reference_is_known() {
+    fn a_bad_reference_reports_its_offset() {
         let Err(TemplateError::Invalid { fragment, offset }) = with("ok ${A:-${B!}}", &[]) else { panic!() };
         assert_eq!((fragment.as_str(), offset), ("${B!}", 8));
     }
@@ -291,19 +287,19 @@ mod tests {
     }
 
     #[test]
-    fn a_result_that_grows_without_bounds_is_refused() {
+    fn an_oversized_result_is_rejected() {
         let long = "x".repeat(1000);
         assert_eq!(with(&"$A".repeat(10_000), &[("A", &long)]), Err(TemplateError::TooLong));
     }
 
     proptest! {
         #[test]
-        fn a_text_without_dollars_is_unchanged(text in "[^$]{0,60}") {
+        fn a_string_without_dollars_is_unchanged(text in "[^$]{0,60}") {
             prop_assert_eq!(with(&text, &[]).unwrap(), text);
         }
 
         #[test]
-        fn doubled_dollars_protect_any_text(text in ".{0,60}") {
+        fn doubled_dollars_escape_any_string(text in ".{0,60}") {
             prop_assert_eq!(with(&text.replace('$', "$$"), &[("A", "leak")]).unwrap(), text);
         }
 

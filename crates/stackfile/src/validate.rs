@@ -39,7 +39,8 @@ fn external(mapping: &Mapping, section: &str, noun: &str, path: &Path<'_>, journ
     }
     for (key, entry) in mapping {
         let allowed = matches!(key.as_str(), "external" | "name") || key.starts_with("x-") || entry.node.is_null();
-        // Docker Compose is as strict with volumes alone; for the others it is what would make them that contradicts.
+        // Docker Compose rejects all extra keys only for volumes; for other resources, only keys that would create them
+        // conflict.
         let makes = matches!(key.as_str(), "file" | "environment" | "content");
         if allowed || (section != "volumes" && !makes) {
             continue;
@@ -51,7 +52,7 @@ fn external(mapping: &Mapping, section: &str, noun: &str, path: &Path<'_>, journ
                 &path.key(key),
                 format!("`{key}` cannot be given for a {noun} that is `external`"),
             )
-            .hint(format!("an external {noun} is created outside of the stack; remove one of the two")),
+            .hint(format!("an external {noun} is created outside the stack; remove one of the two")),
         );
     }
 }
@@ -65,13 +66,8 @@ fn mounts(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
         let source = volume.get("source").and_then(Node::as_text).unwrap_or_default();
         if kind == "bind" && source.is_empty() {
             journal.push(
-                Problem::new(
-                    Code::MissingKey,
-                    volume.place,
-                    &path,
-                    "a mount of the type `bind` needs the key `source`",
-                )
-                .hint("add `source:` with the path on the hosts"),
+                Problem::new(Code::MissingKey, volume.place, &path, "a `bind` mount needs the key `source`")
+                    .hint("add `source:` with the path on the hosts"),
             );
         }
         let size = volume.get("tmpfs").and_then(|options| options.get("size"));
@@ -85,7 +81,7 @@ fn mounts(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                     &path.key("tmpfs"),
                     format!("{} is negative", size.quoted()),
                 )
-                .hint("leave the size out for no limit"),
+                .hint("omit the size for no limit"),
             );
         }
     }
@@ -136,7 +132,7 @@ fn device_requests(service: &Mapping, path: &Path<'_>, journal: &mut Journal) {
                         Code::BadValue,
                         count.place,
                         &path.key("count"),
-                        format!("{} is not a number of devices", count.quoted()),
+                        format!("{} is not a valid device count", count.quoted()),
                     )
                     .hint("write a number, or `all`"),
                 );

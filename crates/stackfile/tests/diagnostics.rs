@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use stack_stackfile::{Code, Environment, Files, Source, SourceFile, docker_stack, parse, render_all};
 
-/// A name, and a stack file with something wrong in it, or something to be warned of.
+/// Each case is a name and a stack file that causes an error or a warning.
 const CASES: &[(&str, &str)] = &[
     // Text
     ("tab_in_indentation", "services:\n\tweb:\n\t\timage: nginx:1\n"),
@@ -72,7 +72,7 @@ const CASES: &[(&str, &str)] = &[
         "long_service_name",
         "services: {aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa: {image: 'nginx:1'}}\n",
     ),
-    // Small languages
+    // Value formats
     (
         "bad_ports",
         "services: {web: {image: 'nginx:1', ports: ['http', '80:', '0:80', '70000:80', '80-90:80-81', 'x:80:80', '80/ftp']}}\n",
@@ -180,7 +180,7 @@ const CASES: &[(&str, &str)] = &[
         "services: {a: {image: 'a:1', env_file: [quote.env, space.env, dollar.env, digit.env]}}\n",
     ),
     ("absent_label_file", "services: {a: {image: 'a:1', label_file: absent.labels}}\n"),
-    // The whole
+    // Whole-file checks
     ("no_image", "services:\n  web:\n    ports: ['80:80']\n  api:\n"),
     ("undefined_network", "services: {a: {image: 'a:1', networks: [frnt, other]}}\nnetworks: {front: }\n"),
     (
@@ -231,7 +231,7 @@ const CASES: &[(&str, &str)] = &[
         "services: {a: {image: 'a:1'}}\nvolumes: {v: {external: true, driver: nfs, labels: [a]}, w: {external: {name: x}, name: y}}\n",
     ),
     ("bad_stack_name", "name: My Shop\nservices: {a: {image: 'a:1'}}\n"),
-    // Refusals and notes
+    // Unsupported keys and notes
     (
         "build",
         "services:
@@ -383,7 +383,7 @@ fn every_diagnostic_reads_well() {
     }
 }
 
-/// What is asked for with `stack check --docker-stack`.
+/// The diagnostics of `stack check --docker-stack`.
 #[test]
 fn what_docker_stack_would_not_take_reads_well() {
     let file = |name, text| SourceFile { name, text };
@@ -402,7 +402,7 @@ fn what_docker_stack_would_not_take_reads_well() {
 fn every_code_is_shown_by_a_case() {
     let reader = further_files();
     let shown: BTreeSet<Code> = CASES.iter().flat_map(|(_, text)| told(text, &reader).1).collect();
-    // These need a file that is too large to be read as prose.
+    // These need files that are too large for a readable snapshot.
     let elsewhere = [Code::TooManyProblems, Code::DockerStackVersion, Code::DockerStackVersions];
     let missing: Vec<&Code> =
         Code::ALL.iter().filter(|code| !shown.contains(code) && !elsewhere.contains(code)).collect();

@@ -15,14 +15,14 @@ fn validator() -> Validator {
     jsonschema::draft7::new(&schema).unwrap_or_else(|error| panic!("{error}"))
 }
 
-/// A file as an editor reads it: anchors and merge keys resolved, variables left alone.
+/// Parses a file as an editor does: anchors and merge keys are resolved, variables are not.
 fn as_an_editor_reads(text: &str) -> Value {
     let mut yaml: serde_yaml::Value = serde_yaml::from_str(text).unwrap();
     yaml.apply_merge().unwrap();
     json(yaml)
 }
 
-/// The keys of a JSON object are texts.
+/// Converts YAML to JSON, whose object keys must be strings.
 fn json(yaml: serde_yaml::Value) -> Value {
     match yaml {
         serde_yaml::Value::Mapping(mapping) => Value::Object(
@@ -56,7 +56,7 @@ fn stack_files(directory: &Path, found: &mut Vec<PathBuf>) {
 }
 
 #[test]
-fn files_as_people_write_them_are_valid() {
+fn real_world_files_are_valid() {
     let validator = validator();
     let here = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = vec![here.join("tests/files/everything.yml")];
@@ -71,7 +71,7 @@ fn files_as_people_write_them_are_valid() {
 }
 
 #[test]
-fn what_is_wrong_is_found_at_its_place() {
+fn errors_are_reported_at_their_path() {
     let validator = validator();
     for (text, place) in [
         ("services: {web: {imag: nginx}}", "/services/web"),
@@ -90,7 +90,7 @@ fn what_is_wrong_is_found_at_its_place() {
     }
 }
 
-/// Every key that the specification has takes some value here and a description, and nothing beside them is taken.
+/// Every key of the specification has a type and a description, and no other key is accepted.
 #[test]
 fn every_key_has_a_description_for_the_editor() {
     fn visit(schema: &Value, path: &str, count: &mut usize) {

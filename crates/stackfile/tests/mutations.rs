@@ -1,7 +1,7 @@
-//! A short fuzzing run without a nightly compiler: real stack files with random damage.
+//! A short fuzzing run without a nightly compiler: real stack files with random mutations.
 //!
-//! The corpus has the files of the tests, the examples and, if available, the conformance cases. A seed always causes the same
-//! damage. `STACK_MUTATIONS` and `STACK_MUTATION_SEED` set length and seed.
+//! The corpus has the test files, the examples and, if available, the conformance cases. A seed always causes the same
+//! mutations. `STACK_MUTATIONS` and `STACK_MUTATION_SEED` set the length and seed.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use survive::{DIVIDER, survive};
 
-/// One damaged file may take this long, on a busy machine and without optimisation.
+/// Timeout for one mutated file, in a debug build on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(20);
 
 fn collect(directory: &Path, corpus: &mut Vec<String>) {
@@ -25,7 +25,7 @@ fn collect(directory: &Path, corpus: &mut Vec<String>) {
         if path.is_dir() {
             collect(&path, corpus);
         } else if known && let Ok(text) = std::fs::read_to_string(&path) {
-            // A huge one is for the tests of limits: here many small ones find more.
+            // Skip huge files: the limit tests cover those, and many small files find more bugs.
             if text.len() < 40_000 {
                 corpus.push(text);
             }
@@ -48,7 +48,7 @@ fn corpus() -> Vec<String> {
     corpus
 }
 
-/// Numbers that look random and are the same for the same seed (xorshift64*).
+/// A seeded PRNG (xorshift64*).
 struct Random(u64);
 
 impl Random {
@@ -65,7 +65,7 @@ impl Random {
     }
 }
 
-/// What breaks parsers of YAML, variables and short forms.
+/// Fragments that tend to break parsers of YAML, variables and short forms.
 const PIECES: [&str; 40] = [
     "&a ",
     "*a",
@@ -123,9 +123,9 @@ fn damaged(random: &mut Random, corpus: &[String]) -> String {
                 let other = random.below(lines.len());
                 lines.swap(at, other);
             }
-            // Another indentation.
+            // Change the indentation.
             3 => lines[at] = format!("{}{}", " ".repeat(random.below(9)), lines[at].trim_start()),
-            // A line of another file.
+            // Use a line from another file.
             4 => {
                 let other: Vec<&str> = random.choose(corpus).lines().collect();
                 lines.insert(at, other.get(random.below(other.len())).copied().unwrap_or_default().to_owned());

@@ -1,4 +1,4 @@
-//! Whole files to whole specs.
+//! End-to-end tests from stack files to specs.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
@@ -104,7 +104,7 @@ secrets: {token: {file: token.txt}}
 }
 
 #[test]
-fn a_runtime_is_the_hosts_own_unless_it_has_another_name() {
+fn the_runtime_is_built_in_unless_another_is_named() {
     let spec = project(
         "services: {own: {image: 'a:1'}, usual: {image: 'a:1', runtime: runc}, other: {image: 'a:1', runtime: crun}}\n",
     )
@@ -115,7 +115,7 @@ fn a_runtime_is_the_hosts_own_unless_it_has_another_name() {
 }
 
 #[test]
-fn labels_of_selinux_reach_the_spec() {
+fn selinux_labels_reach_the_spec() {
     let spec = project(
         "services: {web: {image: 'nginx:1', security_opt: ['label=type:web_t', 'label:level:s0:c1,c2'], volumes: ['/a:/a:z', {type: bind, source: /b, target: /b, bind: {selinux: Z}}, '/c:/c']}, free: {image: 'nginx:1', security_opt: ['label=disable']}}",
     )
@@ -146,7 +146,7 @@ fn what_is_noted_is_said() {
 }
 
 #[test]
-fn later_files_change_earlier_ones() {
+fn later_files_override_earlier_ones() {
     let project = project("services: {web: {image: 'nginx:1', ports: ['80:80', '81:81'], environment: [A=1, B=2], command: a b}}")
         .and("prod.yml", "services: {web: {image: 'nginx:2', ports: !override ['8080:80'], environment: {B: !reset null, C: 3}, command: c}}");
     let spec = project.spec();
@@ -213,7 +213,7 @@ configs:
     assert_eq!(contents.secrets["password"].0, b"hunter2\n");
     assert_eq!(contents.secrets["key"].0, b"abc");
     assert_eq!(contents.configs["app.conf"].0, b"host = {{.Node.Hostname}}");
-    // The canonical form names where they come from, and not what they hold.
+    // The canonical form has their sources, not their contents.
     let canonical = stack_stackfile::canonical(source, &environment, &CanonicalOptions::default()).unwrap().to_yaml();
     assert!(canonical.contains("environment: APP_KEY") && !canonical.contains("abc"), "{canonical}");
     assert!(!canonical.contains("hunter2"), "{canonical}");
@@ -249,7 +249,7 @@ fn what_services_wait_for_and_run_around_their_lives_reaches_the_spec() {
         "depends_on": web["depends_on"], "rollback": web["rollback"],
         "post_start": web["container"]["post_start"], "pre_stop": web["container"]["pre_stop"],
     }));
-    // As for Docker Compose, what others wait for the end of is not started again unless it says so.
+    // As in Docker Compose, a service whose completion is awaited is not restarted by default.
     assert_eq!(services["migrate"]["restart"]["condition"], "none");
     assert_eq!(services["retried"]["restart"]["condition"], "on_failure");
     assert_eq!(services["db"]["restart"]["condition"], "any");
@@ -310,7 +310,7 @@ fn the_name_comes_from_the_directory_the_file_or_the_environment() {
 }
 
 #[test]
-fn a_stack_is_named_by_its_directory_where_nothing_else_names_it() {
+fn the_stack_name_defaults_to_the_directory_name() {
     let named_by_directory = |text: &str, name: Option<&str>, variable: &str| {
         let files = [SourceFile { name: "app.yml", text }];
         let environment: Environment = [("COMPOSE_PROJECT_NAME".to_owned(), variable.to_owned())].into_iter().collect();
@@ -326,7 +326,7 @@ fn a_stack_is_named_by_its_directory_where_nothing_else_names_it() {
 }
 
 #[test]
-fn no_diagnostic_quotes_what_a_variable_holds() {
+fn no_diagnostic_quotes_a_variable_value() {
     let text = "services:\n  a:\n    image: ${S}\n    ports: ['${S}:80']\n    volumes: ['${S}:rel']\n    cap_add: ['${S}']\n    \
                 stop_signal: ${S}\n    mem_limit: ${S}\n    stop_grace_period: ${S}\n    restart: ${S}\n    init: ${S}\n    \
                 hostname: '${S} x'\n    dns: ['${S}']\n    extra_hosts: ['a=${S}']\n    working_dir: ${S}\n    pid: ${S}\n    ipc: ${S}\n    \
@@ -343,7 +343,7 @@ fn no_diagnostic_quotes_what_a_variable_holds() {
 }
 
 #[test]
-fn a_port_is_one_of_a_range_of_the_hosts() {
+fn a_port_can_be_published_within_a_host_range() {
     let spec = project("services: {a: {image: 'a:1', ports: ['8000-8010:80', '81:81']}}\nname: x\n").spec();
     let port = &spec["services"]["a"]["ports"][0];
     assert_eq!(
@@ -354,7 +354,7 @@ fn a_port_is_one_of_a_range_of_the_hosts() {
 }
 
 #[test]
-fn a_network_has_the_families_that_the_file_says() {
+fn a_network_has_the_configured_address_families() {
     let spec = project(
         "services: {a: {image: 'a:1', networks: [six, both, four]}}\nname: x\nnetworks: {six: {enable_ipv4: false, enable_ipv6: true}, both: {enable_ipv4: true, enable_ipv6: true}, four: }\n",
     )
@@ -385,7 +385,7 @@ fn a_network_is_encrypted_by_our_key_or_by_dockers_option() {
 }
 
 #[test]
-fn requests_for_devices_come_to_names_that_hosts_know() {
+fn device_requests_resolve_to_cdi_names() {
     let names = |service: &str| {
         let text = format!("services: {{a: {{image: 'a:1', {service}}}}}\n");
         let (spec, _) = project(text.leak()).parse().unwrap();
@@ -408,7 +408,7 @@ fn requests_for_devices_come_to_names_that_hosts_know() {
     );
 }
 
-/// A project with files beside its stack file.
+/// A project with files next to its stack file.
 struct Beside;
 
 impl Files for Beside {
@@ -477,7 +477,7 @@ fn a_small_read_only_file_is_a_config_and_a_socket_is_refused() {
         assert!(with(mount).unwrap_err().contains("E0603"), "{mount}");
     }
     assert!(render_all(&with("'.:/app', './data:/data'").unwrap().warnings).contains("separate volumes"));
-    assert!(render_all(&with("'./a/b:/a', './a-b:/b'").unwrap().warnings).contains("`./a-b` has `a-b-2`"));
+    assert!(render_all(&with("'./a/b:/a', './a-b:/b'").unwrap().warnings).contains("`./a-b` uses `a-b-2`"));
 }
 
 #[test]

@@ -44,7 +44,7 @@ fn canonical_json(texts: &[&str], options: &CanonicalOptions) -> Result<(Value, 
     })
 }
 
-/// Any scalar that a file may hold, most of them wrong where they end up.
+/// An arbitrary scalar, usually invalid for the key that it ends up under.
 fn scalar() -> impl Strategy<Value = Value> {
     prop_oneof![
         Just(Value::Null),
@@ -77,7 +77,7 @@ fn any_tree() -> impl Strategy<Value = Value> {
     })
 }
 
-/// A tree with every key at a place where the specification has it, and any value.
+/// A tree with keys at valid positions and arbitrary values.
 fn placed_tree() -> impl Strategy<Value = Value> {
     let paths: Vec<String> = reference().into_iter().map(|entry| entry.path).collect();
     prop::collection::vec((select(paths), any_tree()), 1..8).prop_map(|entries| {
@@ -111,7 +111,7 @@ fn place(at: &mut Value, path: &[&str], value: Value) {
     place(at.as_object_mut().unwrap().entry(key).or_insert(Value::Null), rest, value);
 }
 
-/// A valid service, with what merging has rules for.
+/// A valid service with the keys that have special merge rules.
 fn service() -> impl Strategy<Value = Value> {
     let word = || select(vec!["a", "b", "c", "d"]);
     let pairs = move || {
@@ -195,7 +195,7 @@ fn file() -> impl Strategy<Value = Value> {
     })
 }
 
-/// The specification drops the options of another driver: whether one was between depends on the order of merging.
+/// Removes `logging`, for which merging is not associative: the specification drops the options of a different driver.
 fn without_logging(mut file: Value) -> Value {
     for service in file["services"].as_object_mut().unwrap().values_mut() {
         service.as_object_mut().unwrap().shift_remove("logging");
@@ -207,7 +207,7 @@ fn yaml(value: &Value) -> String {
     serde_yaml::to_string(value).unwrap()
 }
 
-/// Parses in every way; whatever comes out, it comes out.
+/// Runs every parser entry point; any result is fine as long as nothing panics.
 fn survive(text: &str) {
     with(&[text], |source| match parse(source, &environment()) {
         Ok(parsed) => drop(render_all(&parsed.warnings)),
@@ -225,23 +225,23 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_tree_panics(tree in any_tree()) {
+    fn arbitrary_trees_do_not_panic(tree in any_tree()) {
         survive(&yaml(&tree));
         survive(&tree.to_string());
     }
 
     #[test]
-    fn no_value_at_any_place_panics(tree in placed_tree()) {
+    fn arbitrary_values_at_valid_keys_do_not_panic(tree in placed_tree()) {
         survive(&tree.to_string());
     }
 
     #[test]
-    fn no_text_panics(text in "[a-z:{}\\[\\]&*!|>'\"%@`#,?\\- \\n\\t$<~]{0,80}") {
+    fn arbitrary_text_does_not_panic(text in "[a-z:{}\\[\\]&*!|>'\"%@`#,?\\- \\n\\t$<~]{0,80}") {
         survive(&text);
     }
 
     #[test]
-    fn no_damaged_file_panics(cut in 0usize..3_000, length in 0usize..40, insert in "\\PC{0,6}") {
+    fn mutated_files_do_not_panic(cut in 0usize..3_000, length in 0usize..40, insert in "\\PC{0,6}") {
         let whole = include_str!("files/everything.yml");
         let characters: Vec<char> = whole.chars().collect();
         let cut = cut.min(characters.len());

@@ -40,7 +40,7 @@ fn parsed(name: &str, text: &str) -> Result<Parsed, Vec<Diagnostic>> {
 }
 
 #[test]
-fn there_are_enough() {
+fn the_corpus_is_large_enough() {
     assert!(files().len() >= 25);
 }
 
@@ -63,7 +63,7 @@ fn what_is_said_about_each() {
 #[test]
 fn the_canonical_form_of_each_means_the_same() {
     for (name, text) in files() {
-        // Paths stay relative: what is refused for a relative path is refused for the canonical form, too.
+        // Keep paths relative, so that the canonical form triggers the same rejections.
         let options = CanonicalOptions { normalize: false, resolve_paths: false, ..CanonicalOptions::default() };
         let print = |text: &str| {
             with(&name, text, |source, environment| match canonical(source, environment, &options) {

@@ -66,7 +66,7 @@ fn sum(text: &str, has_days: bool) -> Result<Duration, DurationError> {
     Ok(Duration::from_nanos(total))
 }
 
-/// As Go prints it: `1m30s`, `2h0m0s`, `250ms`.
+/// Formats a duration as Go does: `1m30s`, `2h0m0s`, `250ms`.
 #[must_use]
 pub fn print(duration: Duration) -> String {
     let nanoseconds = duration.as_nanos();
@@ -133,13 +133,13 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_printed_reads_back(milliseconds in 0u64..1_000_000_000) {
+        fn printed_durations_round_trip(milliseconds in 0u64..1_000_000_000) {
             let duration = Duration::from_millis(milliseconds);
             prop_assert_eq!(parse(&print(duration)), Ok(duration));
         }
 
         #[test]
-        fn no_text_panics(text in ".{0,20}") {
+        fn arbitrary_input_does_not_panic(text in ".{0,20}") {
             let _ = parse(&text);
         }
     }

@@ -4,7 +4,7 @@ use crate::{NumberError, multiply, split_number};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SizeError {
-    #[error("it does not begin with a number")]
+    #[error("it does not start with a number")]
     NoNumber,
     #[error("its unit is not one of b, k, m, g, t, p")]
     Unit,

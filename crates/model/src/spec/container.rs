@@ -14,18 +14,18 @@ use crate::shipping::RelativeMount;
 use crate::time::Milliseconds;
 use stack_oci::{DeviceMapping, Digest, Ulimit};
 
-/// An image: as the user wrote it, and what that meant when it was deployed.
+/// An image reference, and the digest that it resolved to at deploy time.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Image {
     /// As in the stack file: `nginx`, `registry.example:5000/team/app:1.2`, `app@sha256:…`.
     pub reference: String,
-    /// Written by the controller that took the deploy. Tasks run exactly this.
+    /// Set by the controller that accepted the deploy. Tasks run exactly this digest.
     #[serde(default)]
     pub digest: Option<Digest>,
 }
 
-/// What a container runs and what surrounds it. `None` always means "as the image says, or the engine's default".
+/// The configuration of a container. `None` always means the image's setting or the engine's default.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ContainerSpec {
@@ -40,7 +40,7 @@ pub struct ContainerSpec {
     /// Added to the image's environment.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// Names that the image's environment sets and that shall not be set (`KEY:` without a value and none outside).
+    /// Variables to remove from the image's environment (`KEY:` without a value and unset on the client).
     #[serde(default)]
     pub environment_removed: Vec<String>,
     /// Labels of the container.
@@ -49,13 +49,13 @@ pub struct ContainerSpec {
     /// `user`, `user:group`, `uid:gid`; names are looked up in the image.
     #[serde(default)]
     pub user: Option<String>,
-    /// Further groups, by name or number.
+    /// Supplementary groups, by name or id.
     #[serde(default)]
     pub group_add: Vec<String>,
-    /// Absolute, in the container.
+    /// An absolute path in the container.
     #[serde(default)]
     pub working_dir: Option<String>,
-    /// The container's host name; the engine's default is the start of the container's id.
+    /// The container's host name; defaults to a prefix of the container id.
     #[serde(default)]
     pub hostname: Option<String>,
     /// The container's NIS domain name.
@@ -64,20 +64,20 @@ pub struct ContainerSpec {
     /// Lines for `/etc/hosts`: name and address, in order.
     #[serde(default)]
     pub extra_hosts: Vec<(String, String)>,
-    /// Name servers in place of the host's.
+    /// DNS servers to use instead of the host's.
     #[serde(default)]
     #[schema(value_type = Vec<String>)]
     pub dns: Vec<IpAddr>,
-    /// Search domains in place of the host's.
+    /// Search domains to use instead of the host's.
     #[serde(default)]
     pub dns_search: Vec<String>,
-    /// Resolver options in place of the host's.
+    /// Resolver options to use instead of the host's.
     #[serde(default)]
     pub dns_options: Vec<String>,
     /// File systems in the container.
     #[serde(default)]
     pub mounts: Vec<Mount>,
-    /// The volumes of `mounts` that stand for a path of the client, by their keys.
+    /// The volumes in `mounts` that back a client path, by key.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub relative_mounts: BTreeMap<String, RelativeMount>,
     /// Secrets of the stack.
@@ -89,68 +89,68 @@ pub struct ContainerSpec {
     /// The root file system is mounted read-only.
     #[serde(default)]
     pub read_only: bool,
-    /// How many bytes it may write into its root file system.
+    /// The size limit of the writable layer, in bytes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub storage_size: Option<u64>,
-    /// A small init process reaps orphans and passes signals on. `None`: as the engine is configured.
+    /// Run a small init process that reaps orphans and forwards signals. `None` uses the engine's setting.
     #[serde(default)]
     pub init: Option<bool>,
-    /// Another runtime that its host knows by this name; `None` is the hosts' own.
+    /// The name of an OCI runtime configured on the host. `None` uses the built-in one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub runtime: Option<String>,
-    /// A terminal is allocated for the first process.
+    /// Allocate a TTY for the main process.
     #[serde(default)]
     pub tty: bool,
-    /// Standard input stays open though nobody is attached.
+    /// Keep stdin open even when no client is attached.
     #[serde(default)]
     pub stdin_open: bool,
-    /// The signal that asks it to end, `SIGTERM` unless the image says otherwise.
+    /// The stop signal; defaults to the image's, or else `SIGTERM`.
     #[serde(default)]
     pub stop_signal: Option<String>,
-    /// How long it may take to end before it is killed; 10 s unless said otherwise.
+    /// How long to wait after the stop signal before killing it; defaults to 10 s.
     #[serde(default)]
     pub stop_grace_period: Option<Milliseconds>,
-    /// Run in the container, one after the other, each time that it was started. It serves when they have ended; where one
-    /// fails, it is stopped and started again.
+    /// Hooks run in order after each container start. The task becomes ready when they finish; if one fails, the
+    /// container is restarted.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub post_start: Vec<Hook>,
-    /// Run in the container, one after the other, before it is asked to end, within its grace.
+    /// Hooks run in order before the stop signal, within the grace period.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pre_stop: Vec<Hook>,
     /// Replaces the image's health check.
     #[serde(default)]
     pub healthcheck: Option<Healthcheck>,
-    /// Capabilities beside the default ones, or `ALL`. Without the `CAP_` prefix.
+    /// Capabilities to add to the defaults, or `ALL`. Without the `CAP_` prefix.
     #[serde(default)]
     pub cap_add: Vec<String>,
-    /// Default capabilities to go without, or `ALL`. Without the `CAP_` prefix.
+    /// Default capabilities to drop, or `ALL`. Without the `CAP_` prefix.
     #[serde(default)]
     pub cap_drop: Vec<String>,
     /// All capabilities and devices, no seccomp, nothing masked.
     #[serde(default)]
     pub privileged: bool,
-    /// A setuid program gains nothing (`security_opt: no-new-privileges`).
+    /// Prevents setuid programs from gaining privileges (`security_opt: no-new-privileges`).
     #[serde(default)]
     pub no_new_privileges: bool,
     /// Which seccomp profile filters the system calls.
     #[serde(default)]
     pub seccomp: SeccompProfile,
-    /// Which profile of AppArmor confines its processes.
+    /// The AppArmor profile that confines its processes.
     #[serde(default, skip_serializing_if = "AppArmorProfile::is_default")]
     pub apparmor: AppArmorProfile,
-    /// What it asks for in place of the SELinux label that its host would give it.
+    /// Overrides for the default SELinux label.
     #[serde(default, skip_serializing_if = "SelinuxOptions::is_default")]
     pub selinux: SelinuxOptions,
-    /// Nothing of `/proc` and `/sys` is hidden or kept from being written (`security_opt: systempaths=unconfined`).
+    /// No paths in `/proc` and `/sys` are masked or made read-only (`security_opt: systempaths=unconfined`).
     #[serde(default, skip_serializing_if = "is_false")]
     pub system_paths_unconfined: bool,
     /// Host devices.
     #[serde(default)]
     pub devices: Vec<DeviceMapping>,
-    /// Devices that descriptions on the host say how to give (Container Device Interface): `vendor.com/class=name`.
+    /// Container Device Interface (CDI) devices: `vendor.com/class=name`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cdi_devices: Vec<String>,
-    /// Devices that may be used if the container has or makes a node for them: `c 10:* rwm`.
+    /// Device cgroup rules that allow access to additional devices: `c 10:* rwm`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub device_cgroup_rules: Vec<String>,
     /// Resource limits of processes, by name without `RLIMIT_`, lower case: `nofile`.
@@ -159,13 +159,13 @@ pub struct ContainerSpec {
     /// Namespaced kernel parameters.
     #[serde(default)]
     pub sysctls: BTreeMap<String, String>,
-    /// Size of `/dev/shm` in bytes; 64 MiB unless said otherwise.
+    /// Size of `/dev/shm` in bytes; defaults to 64 MiB.
     #[serde(default)]
     pub shm_size: Option<u64>,
     /// From -1000 to 1000.
     #[serde(default)]
     pub oom_score_adj: Option<i32>,
-    /// Which network namespace it has beside the named networks.
+    /// The network namespace mode.
     #[serde(default)]
     pub network_mode: NetworkMode,
     /// Whether it sees the host's processes.
@@ -174,31 +174,31 @@ pub struct ContainerSpec {
     /// Whether it shares the host's IPC objects.
     #[serde(default)]
     pub ipc_mode: NamespaceMode,
-    /// Whether it has the host's name.
+    /// Whether it shares the host's UTS namespace.
     #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
     pub uts_mode: NamespaceMode,
-    /// Whether it sees the host's control groups.
+    /// Whether it shares the host's cgroup namespace.
     #[serde(default, skip_serializing_if = "NamespaceMode::is_private")]
     pub cgroup_mode: NamespaceMode,
-    /// Whose users its users are.
+    /// The user namespace mode.
     #[serde(default, skip_serializing_if = "UserNamespaceMode::is_default")]
     pub user_namespace: UserNamespaceMode,
-    /// Limits and weights that nobody plans with.
+    /// Limits and weights that do not affect scheduling.
     #[serde(default, skip_serializing_if = "FineLimits::is_empty")]
     pub limits: FineLimits,
-    /// For tools; nothing here acts on them.
+    /// Metadata for other tools; ignored here.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// Where its output goes.
+    /// The log driver and its options.
     #[serde(default)]
     pub logging: Logging,
-    /// When the image is looked for in its registry.
+    /// When to pull the image.
     #[serde(default)]
     pub pull_policy: PullPolicy,
 }
 
 impl ContainerSpec {
-    /// Its secrets or its configs.
+    /// The secrets or configs, depending on `kind`.
     #[must_use]
     pub fn files(&self, kind: FileKind) -> &[FileReference] {
         match kind {
@@ -213,7 +213,7 @@ impl ContainerSpec {
         self.images().filter_map(|image| image.digest.as_ref()).chain(shipped)
     }
 
-    /// The images that it needs: the one that it runs, then those that are mounted in it.
+    /// The images that it needs: its own, then those of image mounts.
     pub fn images(&self) -> impl Iterator<Item = &Image> {
         std::iter::once(&self.image).chain(self.mounts.iter().filter_map(|mount| match &mount.source {
             MountSource::Image { image, .. } => Some(image),
@@ -221,7 +221,7 @@ impl ContainerSpec {
         }))
     }
 
-    /// The same, to be changed.
+    /// Like `images`, but mutable.
     pub fn images_mut(&mut self) -> impl Iterator<Item = &mut Image> {
         std::iter::once(&mut self.image).chain(self.mounts.iter_mut().filter_map(|mount| match &mut mount.source {
             MountSource::Image { image, .. } => Some(image),
@@ -237,22 +237,22 @@ pub enum SeccompProfile {
     /// Docker's default profile.
     #[default]
     Default,
-    /// None.
+    /// No seccomp filter.
     Unconfined,
     /// A profile in Docker's JSON form.
     Custom(String),
 }
 
-/// Which profile of AppArmor confines a container's processes.
+/// The AppArmor profile that confines a container's processes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum AppArmorProfile {
-    /// The engine's own where the host has AppArmor, none for a privileged container.
+    /// The engine's default profile if the host has AppArmor; none for a privileged container.
     #[default]
     Default,
-    /// None.
+    /// No AppArmor profile.
     Unconfined,
-    /// The one of this name, which the host must have loaded.
+    /// A named profile, which must be loaded on the host.
     Named(String),
 }
 
@@ -262,11 +262,11 @@ impl AppArmorProfile {
     }
 }
 
-/// What a container asks for in place of the SELinux label that its host would give it.
+/// Overrides for a container's default SELinux label.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct SelinuxOptions {
-    /// Its processes have no label of their own.
+    /// Disable SELinux labelling for the container.
     #[serde(skip_serializing_if = "is_false")]
     pub disabled: bool,
     /// The user of its processes and files.
@@ -292,13 +292,13 @@ impl SelinuxOptions {
     }
 }
 
-/// For whom the files of a mount are labelled.
+/// How the files of a mount are relabelled for SELinux.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Relabel {
-    /// For all containers of the host (`z`).
+    /// Shared by all containers on the host (`z`).
     Shared,
-    /// For this container alone (`Z`).
+    /// Private to this container (`Z`).
     Private,
 }
 
@@ -306,12 +306,12 @@ pub enum Relabel {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NetworkMode {
-    /// Its own, attached to the networks of the service.
+    /// A private namespace, attached to the service's networks.
     #[default]
     Networks,
-    /// Its own, with a loopback interface alone.
+    /// A private namespace with only a loopback interface.
     None,
-    /// The host's.
+    /// The host's namespace.
     Host,
 }
 
@@ -319,10 +319,10 @@ pub enum NetworkMode {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum NamespaceMode {
-    /// Its own.
+    /// A private namespace.
     #[default]
     Private,
-    /// The host's.
+    /// The host's namespace.
     Host,
 }
 
@@ -333,16 +333,16 @@ impl NamespaceMode {
     }
 }
 
-/// Whose users those of a container are.
+/// A container's user namespace mode.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum UserNamespaceMode {
-    /// As its host is set.
+    /// The host's configured default.
     #[default]
     Default,
-    /// The host's: root in it is root.
+    /// The host's namespace: root in the container is root on the host.
     Host,
-    /// Those of a user namespace: root in it is nobody in particular on the host.
+    /// A separate namespace: root in the container is an unprivileged user on the host.
     Private,
 }
 
@@ -353,123 +353,122 @@ impl UserNamespaceMode {
     }
 }
 
-/// When an image is looked for in its registry. What a host runs is the pinned digest in every case.
+/// When an image is looked up in its registry. Hosts always run the pinned digest.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PullPolicy {
-    /// The host has it, or gets it.
+    /// Pull the image only if the host lacks it.
     #[default]
     Missing,
-    /// The registry resolves the tag at every deploy, even where hosts have an image by that name.
+    /// Resolve the tag in the registry at every deploy, even if hosts have an image with that name.
     Always,
-    /// Only images that hosts have: no registry is asked, neither at the deploy nor by a host.
+    /// Use only images that hosts already have. Neither the deploy nor a host contacts a registry.
     Never,
 }
 
-/// One file system in a container.
+/// One mount in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Mount {
-    /// Absolute, in the container.
+    /// The absolute path in the container.
     pub target: String,
     /// Mounted read-only.
     #[serde(default)]
     pub read_only: bool,
-    /// What is mounted.
     pub source: MountSource,
 }
 
-/// What is mounted.
+/// The source of a mount.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum MountSource {
-    /// A path of the host.
+    /// A bind mount of a host path.
     Bind {
-        /// Absolute, on the host that runs the task.
+        /// An absolute path on the host that runs the task.
         path: String,
-        /// Make a directory there if nothing is there.
+        /// Create a directory at the path if it does not exist.
         #[serde(default)]
         create_host_path: bool,
-        /// `private`, `rprivate`, `shared`, `rshared`, `slave`, `rslave`; `rprivate` unless said otherwise.
+        /// `private`, `rprivate`, `shared`, `rshared`, `slave` or `rslave`; defaults to `rprivate`.
         #[serde(default)]
         propagation: Option<String>,
-        /// Without what is mounted below it.
+        /// Exclude submounts.
         #[serde(default, skip_serializing_if = "is_false")]
         non_recursive: bool,
-        /// Where it is read-only: what is mounted below it can be written to.
+        /// For a read-only mount, leave submounts writable.
         #[serde(default, skip_serializing_if = "is_false")]
         writable_below: bool,
-        /// On hosts with SELinux: its files get a label that containers may read and write.
+        /// On hosts with SELinux, relabel the files so that containers can read and write them.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         relabel: Option<Relabel>,
     },
     /// A named volume.
     Volume {
-        /// A key of the stack's `volumes`; `None` is a volume of the container's own.
+        /// A key of the stack's `volumes`. `None` means an anonymous volume.
         name: Option<String>,
-        /// Do not copy what the image has at the target into an empty volume.
+        /// Do not populate an empty volume with the image's files at the target.
         #[serde(default)]
         no_copy: bool,
         /// A directory within the volume.
         #[serde(default)]
         subpath: Option<String>,
-        /// Labels of the volume, if the mount is what makes it.
+        /// Labels for the volume, if this mount creates it.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         labels: BTreeMap<String, String>,
     },
-    /// The files of an image, which cannot be written to.
+    /// A read-only mount of an image's files.
     Image {
-        /// The image.
         image: Image,
         /// A path within the image.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         subpath: Option<String>,
     },
-    /// Memory.
+    /// A tmpfs.
     Tmpfs {
-        /// In bytes; half of the memory unless said otherwise.
+        /// In bytes; defaults to half of the memory.
         #[serde(default)]
         size: Option<u64>,
-        /// Of the root directory; 0o1777 unless said otherwise.
+        /// The mode of the root directory; defaults to 0o1777.
         #[serde(default)]
         mode: Option<u32>,
-        /// As mount(8) has them: `exec`, `uid=1000`. Without them it has no set-user-ID programs, devices nor programs.
+        /// mount(8) options such as `exec` or `uid=1000`. The defaults are `nosuid`, `nodev` and `noexec`.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         options: Vec<String>,
     },
 }
 
-/// How a container's health is found out.
+/// A container's health check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Healthcheck {
-    /// `NONE` disables the image's; `CMD` and arguments; `CMD-SHELL` and one shell line. Empty: the image's test.
+    /// `NONE` disables the image's check; otherwise `CMD` with arguments, or `CMD-SHELL` with one shell command. Empty
+    /// inherits the image's test.
     pub test: Vec<String>,
-    /// Between two probes; 30 s unless said otherwise.
+    /// The interval between probes; defaults to 30 s.
     #[serde(default)]
     pub interval: Option<Milliseconds>,
-    /// After which a probe has failed; 30 s unless said otherwise.
+    /// The timeout of a probe; defaults to 30 s.
     #[serde(default)]
     pub timeout: Option<Milliseconds>,
-    /// The number of failures in a row that make it unhealthy; 3 unless said otherwise.
+    /// The number of consecutive failures that make it unhealthy; defaults to 3.
     #[serde(default)]
     pub retries: Option<u32>,
-    /// Failures in this time after the start do not count; none unless said otherwise.
+    /// Failures within this time after the start are not counted; defaults to 0.
     #[serde(default)]
     pub start_period: Option<Milliseconds>,
-    /// Between two probes in the start period; 5 s unless said otherwise.
+    /// The interval between probes during the start period; defaults to 5 s.
     #[serde(default)]
     pub start_interval: Option<Milliseconds>,
 }
 
-/// Where a container's output goes.
+/// A container's logging configuration.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Logging {
-    /// `None`: the engine's default, `local`. The engine names those that it has.
+    /// Defaults to the engine's `local` driver. The engine defines which drivers exist.
     #[serde(default)]
     pub driver: Option<String>,
-    /// The driver's options, as Docker has them.
+    /// Driver options, as in Docker.
     #[serde(default)]
     pub options: BTreeMap<String, String>,
 }

@@ -14,25 +14,24 @@ use super::is_false;
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PublishedPort {
-    /// In the container.
+    /// The container port.
     pub target: u16,
-    /// On the host; `None`: a free one of `published_within`, drawn when the stack is deployed.
+    /// The host port. `None` allocates a free one from `published_within` at deploy time.
     #[serde(default)]
     pub published: Option<u16>,
-    /// The first and the last port of the hosts of which one was asked for; `None`: 30000 to 32767.
+    /// The inclusive range to allocate the host port from; defaults to 30000 to 32767.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub published_within: Option<(u16, u16)>,
-    /// The protocol.
     #[serde(default)]
     pub protocol: Protocol,
     /// Whether each task owns the port on its host.
     #[serde(default)]
     pub mode: PublishMode,
-    /// Only on this address of the host; `None`: on all.
+    /// The host address to bind. `None` binds all addresses.
     #[serde(default)]
     #[schema(value_type = Option<String>)]
     pub host_ip: Option<IpAddr>,
-    /// Connections begin with a header of the PROXY protocol, version 2, which says who asks. TCP only.
+    /// Prefix connections with a PROXY protocol v2 header that carries the client address. TCP only.
     #[serde(default, skip_serializing_if = "is_false")]
     pub proxy_protocol: bool,
 }
@@ -49,32 +48,32 @@ pub enum PublishMode {
     /// All tasks of the service on a host share it.
     #[default]
     Ingress,
-    /// One task per host has it; the planner places no second one there.
+    /// One task per host owns it; the planner never places a second one there.
     Host,
 }
 
-/// How a service is on one network.
+/// A service's attachment to one network.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkAttachment {
-    /// Further names of the service there.
+    /// Additional DNS names of the service on this network.
     #[serde(default)]
     pub aliases: Vec<String>,
-    /// The address of its only task there, in the network's IPv4 subnet.
+    /// A static address in the network's IPv4 subnet, for a single-task service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address: Option<Ipv4Addr>,
-    /// The address of its only task there, in the network's IPv6 subnet.
+    /// A static address in the network's IPv6 subnet, for a single-task service.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub ipv6_address: Option<Ipv6Addr>,
-    /// The name of the interface in the container; `None`: `eth` and a number.
+    /// The interface name in the container; defaults to `eth` and a number.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub interface_name: Option<String>,
-    /// Networks with more come first: interfaces are numbered in that order.
+    /// Interfaces are numbered in order of descending priority.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub priority: i64,
-    /// Of the networks that lead outside, that with most has the default route.
+    /// The non-internal network with the highest value provides the default route.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub gateway_priority: i64,
 }
@@ -83,34 +82,34 @@ pub struct NetworkAttachment {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworkSpec {
-    /// The name in the cluster; `STACK_KEY` unless said otherwise.
+    /// The name in the cluster; defaults to `STACK_KEY`.
     #[serde(default)]
     pub name: Option<String>,
     /// Labels of the network.
     #[serde(default)]
     pub labels: BTreeMap<String, String>,
-    /// It exists without this stack; a deploy is refused where it does not.
+    /// Created outside this stack; the deploy is rejected if it does not exist.
     #[serde(default)]
     pub external: bool,
-    /// No way out of it, and nothing on it is published.
+    /// The network has no external connectivity and publishes no ports.
     #[serde(default)]
     pub internal: bool,
-    /// Containers that are no tasks may be on it too.
+    /// Standalone containers may attach to it.
     #[serde(default)]
     pub attachable: bool,
-    /// Whether what leaves a host is encrypted; `None`: as the cluster does it where nothing is said.
+    /// Whether traffic between hosts is encrypted. `None` uses the cluster's default.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub encrypted: Option<bool>,
-    /// It has no IPv4 subnet; then it has an IPv6 one, whatever is said of that.
+    /// It has no IPv4 subnet. This implies an IPv6 subnet, regardless of `ipv6`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub without_ipv4: bool,
     /// It has an IPv6 subnet.
     #[serde(default)]
     pub ipv6: bool,
-    /// Of the containers' interfaces, in bytes; `None`: what fits between the hosts.
+    /// The MTU of the containers' interfaces in bytes. `None` derives it from the underlay.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub mtu: Option<u32>,
-    /// At most one of each family; a family without one takes it from the cluster's pool.
+    /// At most one per address family. A missing one is allocated from the cluster's pool.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<String>)]
     pub subnets: Vec<IpNet>,

@@ -1,4 +1,4 @@
-//! Any text as a stack file: `cargo +nightly fuzz run stack_file` in `crates/stackfile`.
+//! Fuzzes the parser with arbitrary input: `cargo +nightly fuzz run stack_file` in `crates/stackfile`.
 
 #![no_main]
 

@@ -1,6 +1,6 @@
 //! Pure. Converts short forms to long forms, for merging and lowering.
 //!
-//! Values of a wrong type stay unchanged: the type check has reported them.
+//! Values of the wrong type are left unchanged, because the type check has already reported them.
 
 mod service;
 
@@ -8,7 +8,7 @@ use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem};
 use crate::tree::{Entry, Mapping, Node, Value, insert};
 
-/// Makes every short form of one file long.
+/// Expands every short form in one file.
 pub(crate) fn canonicalize(root: &mut Node, journal: &mut Journal) {
     let Some(top) = root.as_mapping_mut() else { return };
     for (key, entry) in top.iter_mut() {
@@ -33,7 +33,7 @@ fn each(node: &mut Node, path: &Path<'_>, change: &mut dyn FnMut(&mut Node, &Pat
     }
 }
 
-/// `external: {name: x}` to `external: true` and `name: x`; labels and options to mappings of texts.
+/// Converts `external: {name: x}` to `external: true` and `name: x`, and labels and options to string mappings.
 fn resource(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
     if let Some(mapping) = node.as_mapping_mut() {
         field(mapping, "labels", |node| key_values(node, Missing::Empty));
@@ -53,7 +53,7 @@ fn resource(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                         &path.key("external"),
                         "`external.name` and `name` differ",
                     )
-                    .hint("write `external: true`, and the name under `name` alone"),
+                    .hint("write `external: true`, and put the name only under `name`"),
                 ),
                 Some(_) => {}
             }
@@ -74,7 +74,7 @@ fn include(node: &mut Node) {
     }
 }
 
-/// Changes the value of a key, if it is there.
+/// Applies `change` to a key's value if the key exists.
 pub(crate) fn field(mapping: &mut Mapping, key: &str, change: impl FnOnce(&mut Node)) {
     if let Some(entry) = mapping.get_mut(key) {
         change(&mut entry.node);
@@ -88,7 +88,7 @@ pub(crate) fn list_items(node: &mut Node, mut change: impl FnMut(&mut Node)) {
     }
 }
 
-/// One value to a list of it.
+/// Wraps a single value in a list.
 pub(crate) fn list(node: &mut Node) {
     if matches!(node.value, Value::Text(_) | Value::Integer(_) | Value::Float(_)) {
         let item = Node { directive: None, ..node.clone() };
@@ -99,13 +99,13 @@ pub(crate) fn list(node: &mut Node) {
 /// What a key without a value means.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Missing {
-    /// An empty text: labels.
+    /// An empty string, as for labels.
     Empty,
-    /// Nothing, to be looked up later: environments.
+    /// Null, to be looked up later, as for environment variables.
     Null,
 }
 
-/// A list of `KEY=value` or a mapping of scalars, to a mapping of texts.
+/// Converts a list of `KEY=value` or a mapping of scalars to a string mapping.
 pub(crate) fn key_values(node: &mut Node, missing: Missing) {
     match &mut node.value {
         Value::Sequence(items) if items.iter().all(|item| item.as_text().is_some()) => {
@@ -133,7 +133,7 @@ pub(crate) fn key_values(node: &mut Node, missing: Missing) {
     }
 }
 
-/// A scalar to a text.
+/// Converts a scalar to a string.
 pub(crate) fn text(node: &mut Node) {
     if !matches!(node.value, Value::Text(_))
         && let Some(text) = node.scalar_text()
@@ -142,14 +142,14 @@ pub(crate) fn text(node: &mut Node) {
     }
 }
 
-/// Scalars of a mapping to texts.
+/// Converts the scalar values of a mapping to strings.
 pub(crate) fn texts_of_mapping(node: &mut Node) {
     for (_, entry) in node.as_mapping_mut().into_iter().flatten() {
         text(&mut entry.node);
     }
 }
 
-/// A list of names to a mapping from names to what `make` gives.
+/// Converts a list of names to a mapping with values from `make`.
 pub(crate) fn names_to_mapping(node: &mut Node, make: impl Fn(&Node) -> Node) {
     if let Value::Sequence(items) = &node.value
         && items.iter().all(|item| item.as_text().is_some())
@@ -165,7 +165,7 @@ pub(crate) fn names_to_mapping(node: &mut Node, make: impl Fn(&Node) -> Node) {
     }
 }
 
-/// Text to a mapping with one key.
+/// Wraps a string in a mapping with one key.
 pub(crate) fn text_to_mapping(node: &mut Node, key: &str) {
     if node.as_text().is_some() {
         let mut mapping = Mapping::new();

@@ -8,7 +8,7 @@ use crate::short::{bytes, command_line, device, host, port, volume};
 use crate::tree::{Mapping, Node, Value, insert};
 use stack_units::duration;
 
-/// Makes every short form of one service long.
+/// Expands every short form in one service.
 pub(crate) fn service(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
     let Some(service) = node.as_mapping_mut() else { return };
     for (key, entry) in service.iter_mut() {
@@ -94,7 +94,7 @@ pub(crate) fn service(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
     }
 }
 
-/// A text that reads as a boolean to the boolean.
+/// Converts a string to a boolean if it parses as one.
 pub(crate) fn boolean(node: &mut Node) {
     if matches!(node.value, Value::Text(_))
         && let Some(value) = as_boolean(node)
@@ -103,7 +103,7 @@ pub(crate) fn boolean(node: &mut Node) {
     }
 }
 
-/// A text that reads as a whole number to the number.
+/// Converts a string to an integer if it parses as one.
 pub(crate) fn integer(node: &mut Node) {
     if let Some(value) = as_integer(node) {
         node.value = Value::Integer(value);
@@ -119,12 +119,12 @@ fn number(node: &mut Node) {
     }
 }
 
-/// A size to its bytes, as a text: that is how the reference implementation prints sizes.
+/// Converts a size to its byte count as a string, which is how the reference implementation prints sizes.
 fn size(node: &mut Node) {
     let value = match &node.value {
         Value::Text(text) => bytes::parse(text).ok(),
         Value::Integer(number) => Some(*number),
-        #[allow(clippy::cast_possible_truncation, reason = "a fraction of a byte is dropped, as Docker does")]
+        #[allow(clippy::cast_possible_truncation, reason = "fractional bytes are truncated, as in Docker")]
         Value::Float(number) => Some(*number as i64),
         _ => None,
     };
@@ -139,7 +139,7 @@ fn duration_field(node: &mut Node) {
     }
 }
 
-/// A duration or a number to microseconds.
+/// Converts a duration or a number to microseconds.
 fn microseconds(node: &mut Node) {
     let value = match &node.value {
         Value::Text(text) => match duration::parse_with_days(text) {
@@ -153,7 +153,7 @@ fn microseconds(node: &mut Node) {
     }
 }
 
-/// Whether the variables of a short form are still to be replaced, so that it cannot be read yet.
+/// Whether a short form still contains uninterpolated variables and so cannot be parsed yet.
 fn is_open(text: &str, journal: &Journal) -> bool {
     journal.variables_left && text.contains('$')
 }
@@ -175,7 +175,7 @@ fn command(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                 )
                 .hint("close the quote, or write the command as a list: `[\"sh\", \"-c\", \"…\"]`"),
             );
-            // It is reported; nothing more is to be said about it.
+            // Already reported; null suppresses follow-up errors.
             node.value = Value::Null;
         }
     }
@@ -243,7 +243,7 @@ fn file_reference(node: &mut Node) {
     }
 }
 
-/// Permissions as octal digits in a text; YAML has read `0440` as an octal number already.
+/// Converts permissions to an octal string. YAML has already parsed `0440` as an octal number.
 fn file_mode(node: &mut Node) {
     let mode = match &node.value {
         Value::Integer(number) => u32::try_from(*number).ok(),
@@ -255,7 +255,7 @@ fn file_mode(node: &mut Node) {
     }
 }
 
-/// Where a secret is when nothing says where.
+/// Sets a secret's default target.
 fn secret_target(node: &mut Node) {
     let Some(mapping) = node.as_mapping_mut() else { return };
     if mapping.contains_key("target") {
@@ -294,7 +294,7 @@ fn devices(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
         }
         let parts: Vec<&str> = text.split(':').collect();
         let (source, target, permissions) = match parts.as_slice() {
-            // The name of a device may have colons of its own.
+            // A CDI device name can itself contain colons.
             _ if device::is_name(text) => (text, text, "rwm"),
             [source] => (*source, *source, "rwm"),
             [source, target] => (*source, *target, "rwm"),
@@ -305,7 +305,7 @@ fn devices(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                         Code::BadDevice,
                         item.place,
                         &path,
-                        format!("{} is not a device: it has too many colons", item.quoted()),
+                        format!("{} is not a valid device: it has too many colons", item.quoted()),
                     )
                     .hint("write `/dev/host:/dev/container:rwm`"),
                 );
@@ -320,12 +320,12 @@ fn devices(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
     });
 }
 
-/// How many ports all ranges of a stack may become: every one that a host has.
+/// The maximum number of ports that a stack's ranges may expand to: all ports of a host.
 const MOST_PORTS: usize = 65_536;
 
 fn too_many_ports(item: &Node, path: &Path<'_>, journal: &mut Journal) {
     journal.push(
-        Problem::new(Code::TooLarge, item.place, path, format!("the ports of this stack are more than {MOST_PORTS}"))
+        Problem::new(Code::TooLarge, item.place, path, format!("this stack publishes more than {MOST_PORTS} ports"))
             .hint("publish fewer ports, or give the service `network_mode: host`"),
     );
 }
@@ -350,7 +350,7 @@ fn ports(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                     Code::PortNeedsQuotes,
                     item.place,
                     &path,
-                    format!("`{text}` without quotes is a number to the base of sixty for some YAML readers"),
+                    format!("some YAML parsers read unquoted `{text}` as a base-60 number"),
                 )
                 .hint(format!("put it in quotes: `\"{text}\"`")),
             );
@@ -383,10 +383,16 @@ fn ports(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
             Err(error) => {
                 let reason = if item.interpolated { String::new() } else { format!(": {error}") };
                 journal.push(
-                    Problem::new(Code::BadPort, item.place, &path, format!("{} is not a port{reason}", item.quoted()))
-                        .hint(
-                            "write `CONTAINER`, `HOST:CONTAINER` or `ADDRESS:HOST:CONTAINER`, with `/udp` if it is UDP",
-                        ),
+                    Problem::new(
+                        Code::BadPort,
+                        item.place,
+                        &path,
+                        format!("{} is not a valid port{reason}", item.quoted()),
+                    )
+                    .hint(
+                        "write `CONTAINER`, `HOST:CONTAINER` or `ADDRESS:HOST:CONTAINER`, and append `/udp` \
+                             for UDP",
+                    ),
                 );
             }
         }
@@ -394,7 +400,7 @@ fn ports(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
     *items = long;
 }
 
-/// Two numbers below sixty with a colon: what YAML 1.1 reads as one number.
+/// Whether the string is two colon-separated numbers below 60, which YAML 1.1 reads as one base-60 number.
 fn is_sexagesimal(text: &str) -> bool {
     text.split_once(':').is_some_and(|(first, second)| {
         let number = |part: &str| part.parse::<u32>().ok();
@@ -432,7 +438,7 @@ fn volumes(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                         Code::BadVolume,
                         item.place,
                         &path,
-                        format!("{} is not a volume: {error}", item.quoted()),
+                        format!("{} is not a valid volume: {error}", item.quoted()),
                     )
                     .hint("write `NAME:/path/in/container` or `/path/on/host:/path/in/container:ro`"),
                 );
@@ -446,9 +452,9 @@ fn volumes(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                     Code::UnknownOption,
                     item.place,
                     &path,
-                    format!("{shown} of this volume is not known, and does nothing"),
+                    format!("{shown} of this volume is unknown and has no effect"),
                 )
-                .hint("known are `ro`, `rw`, `nocopy`, `z`, `Z` and propagations such as `rslave`"),
+                .hint("valid options are `ro`, `rw`, `nocopy`, `z`, `Z` and propagation modes such as `rslave`"),
             );
         }
         let labels = short.selinux.is_some() && !short.bind;
@@ -458,7 +464,7 @@ fn volumes(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                 Code::Noted,
                 item.place,
                 &path,
-                format!("{what} only concern directories of the host; for a named volume they do nothing"),
+                format!("{what} apply only to bind mounts and have no effect on a named volume"),
             ));
         }
         item.value = Value::Mapping(short_volume(item, short));
@@ -497,7 +503,7 @@ pub(crate) fn short_volume(item: &Node, short: volume::ShortVolume) -> Mapping {
     mapping
 }
 
-/// Without slashes at the end and without doubled ones. Windows paths stay as they are.
+/// Removes trailing and repeated slashes. Windows paths are left unchanged.
 fn clean_target(target: &str) -> String {
     if !target.starts_with('/') {
         return target.to_owned();
@@ -525,7 +531,7 @@ fn long_volume(item: &mut Node) {
     if let Some(options) = mapping.get_mut("tmpfs").and_then(|entry| entry.node.as_mapping_mut()) {
         field(options, "size", size);
         field(options, "mode", file_mode);
-        // 0 is no limit, as if it were not there.
+        // 0 means no limit, the same as omitting the key.
         if options.get("size").is_some_and(|entry| entry.node.as_text() == Some("0")) {
             options.shift_remove("size");
         }
@@ -553,7 +559,8 @@ fn extra_hosts(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
         Value::Sequence(items) => {
             for (index, item) in items.iter().enumerate() {
                 let Some(text) = item.as_text() else { return };
-                // A name without an address is refused when the stack is made, not before: it can still be overridden.
+                // A name without an address is rejected only during lowering, because a later file can still override
+                // it.
                 match host::parse(text).or(Some((text, ""))) {
                     Some((name, addresses)) if !name.is_empty() => {
                         for address in addresses.split(',') {
@@ -565,7 +572,7 @@ fn extra_hosts(node: &mut Node, path: &Path<'_>, journal: &mut Journal) {
                             Code::BadHostEntry,
                             item.place,
                             &path.index(index),
-                            format!("{} is not an entry for a host", item.quoted()),
+                            format!("{} is not a valid host entry", item.quoted()),
                         )
                         .hint("write `NAME=ADDRESS`, such as `\"db=192.0.2.7\"`"),
                     ),

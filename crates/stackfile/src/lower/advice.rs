@@ -8,7 +8,7 @@ use super::read::Fields;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 
-/// Warns about each volume that a task may leave behind, and each order of updates that cannot be kept.
+/// Warns about volumes that a task may leave behind, and update orders that cannot be honoured.
 pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     data_on_one_host(spec, top, journal);
     let services = top.fields("services");
@@ -25,24 +25,27 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
                 Code::NeverStartsFirst,
                 update.key_place("order"),
                 &update.path.key("order"),
-                format!("`order: start-first` cannot be kept: {reason}"),
+                format!("`order: start-first` is not possible: {reason}"),
             )
-            .hint("the old task is stopped once the new one is prepared; write `order: stop-first` to say so"),
+            .hint(
+                "the old task is stopped once the new one is prepared; write `order: stop-first` to make that \
+                 explicit",
+            ),
         );
     }
 }
 
-/// The reason why no host ever has room for the old and the new task of a slot.
+/// Why the old and new task of a slot can never run on the same host.
 fn never_starts_first(service: &ServiceSpec) -> Option<&'static str> {
     if service.ports.iter().any(|port| port.mode == PublishMode::Host) {
-        return Some("two tasks cannot have one port of a host (`mode: host`)");
+        return Some("two tasks cannot bind the same host port (`mode: host`)");
     }
     let is_one_per_host = service.mode.slots().is_none() && service.placement.max_replicas_per_node == Some(1);
     is_one_per_host
         .then_some("`mode: global` with `max_replicas_per_node: 1` leaves no room for a second task on a host")
 }
 
-/// A volume that only one task may write to keeps the new task waiting for the old one.
+/// A single-writer volume makes the new task wait for the old one.
 fn one_writer(spec: &StackSpec, service: &ServiceSpec) -> Option<&'static str> {
     let is_alone = service.mode.slots() == Some(1);
     let has_one = |name: &String| {
@@ -58,7 +61,7 @@ fn one_writer(spec: &StackSpec, service: &ServiceSpec) -> Option<&'static str> {
     found.then_some("two tasks would write to the same volume")
 }
 
-/// A service whose tasks are kept on hosts that the user chose.
+/// Whether the user has constrained the service to specific hosts.
 fn is_pinned(service: &ServiceSpec) -> bool {
     service.mode.slots().is_none()
         || service.placement.constraints.iter().any(|constraint| {
@@ -74,7 +77,8 @@ fn has_shipped_files(service: &ServiceSpec, volume: &str) -> bool {
     service.container.relative_mounts.get(volume).is_some_and(|mount| mount.files != Shipment::Missing)
 }
 
-/// The only task of a service follows its volume. Several replicas that write to one volume have a copy on each host.
+/// Warns about replicas that write to one volume, because each host has its own copy. A single replica follows its
+/// volume.
 fn data_on_one_host(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     let volumes = top.fields("volumes");
     let is_spread = |service: &ServiceSpec| service.mode.slots().is_some_and(|slots| slots > 1) && !is_pinned(service);

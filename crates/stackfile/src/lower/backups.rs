@@ -1,4 +1,4 @@
-//! Pure. Backups of volumes by a schedule.
+//! Pure. Scheduled volume backups.
 
 use std::collections::BTreeMap;
 
@@ -19,13 +19,13 @@ const AGE_KEY_LENGTH: usize = 62;
 
 const KEY: &str = "x-stack-backup";
 
-/// The secrets that backups name.
+/// The secrets that backup schedules reference.
 pub(super) fn credentials<'a>(top: &Fields<'a>) -> impl Iterator<Item = &'a str> {
     let volumes = top.node("volumes").and_then(Node::as_mapping).into_iter().flatten();
     volumes.filter_map(|(_, volume)| volume.node.get(KEY)?.get("credentials")?.as_text())
 }
 
-/// Warns about each schedule that can write no backup.
+/// Warns about each schedule that can never produce a backup.
 pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
     let volumes = top.fields("volumes");
     for (key, volume) in spec.volumes.iter().filter(|(_, volume)| volume.backup.is_some()) {
@@ -41,9 +41,9 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
             journal,
         );
         let (reason, hint) = if volume.driver_options.contains_key("device") {
-            ("its data is on other storage", "use the tools of that storage")
+            ("its data is on external storage", "use the tools of that storage")
         } else if services.peek().is_none() {
-            ("no service of this stack mounts it", "write the schedule in the stack whose service mounts it")
+            ("no service of this stack mounts it", "define the schedule in the stack whose service mounts it")
         } else if services.all(|service| service.mode.slots().is_none()) {
             ("only global services mount it", "run `stack volume backup VOLUME FILE --node NODE` for each host")
         } else {
@@ -55,7 +55,7 @@ pub(super) fn advise(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) 
     }
 }
 
-/// `users`: the services that mount the volume.
+/// `users` lists the services that mount the volume.
 fn check_hook_service(backup: Option<&BackupSpec>, users: &[&str], fields: &Fields<'_>, journal: &mut Journal) {
     let Some(backup) = backup else { return };
     let (key, message) = match &backup.service {
@@ -68,11 +68,11 @@ fn check_hook_service(backup: Option<&BackupSpec>, users: &[&str], fields: &Fiel
         ),
         _ => return,
     };
-    let hint = format!("`service` names the one that runs the commands: {}", users.join(", "));
+    let hint = format!("set `service` to the one that should run them: {}", users.join(", "));
     journal.push(Problem::new(Code::BadValue, fields.key_place(key), &fields.path.key(key), message).hint(hint));
 }
 
-/// The keys for buckets are secrets of the stack.
+/// Checks that bucket credentials refer to secrets of the stack.
 pub(super) fn check_secrets(
     volumes: &BTreeMap<String, VolumeSpec>,
     secrets: &BTreeMap<String, SharedFile>,
@@ -88,7 +88,7 @@ pub(super) fn check_secrets(
         let problem = format!("there is no secret `{}`", crate::tree::shortened(key));
         journal.push(
             Problem::new(Code::Undefined, backup.key_place("credentials"), &backup.path.key("credentials"), problem)
-                .hint("define it below the top-level key `secrets`"),
+                .hint("define it under the top-level key `secrets`"),
         );
     }
 }
@@ -120,7 +120,7 @@ pub(super) fn backup(volume: &Fields<'_>, journal: &mut Journal) -> Option<Backu
     if !spec.recipients.iter().all(is_public_key) || (spec.recipients.is_empty() && fields.node("recipients").is_some())
     {
         let hint = "`age-keygen -y KEY_FILE` prints one; the secret key does not belong in a stack file";
-        refuse("recipients", Code::BadValue, "expected public keys of age, which begin with `age1`".to_owned(), hint);
+        refuse("recipients", Code::BadValue, "expected age public keys, which start with `age1`".to_owned(), hint);
     }
     let has_scheme =
         |url: &String| ["http://", "https://"].iter().any(|scheme| url.to_ascii_lowercase().starts_with(scheme));
@@ -134,14 +134,14 @@ pub(super) fn backup(volume: &Fields<'_>, journal: &mut Journal) -> Option<Backu
         Some(_) if spec.credentials.is_none() => refuse(
             "to",
             Code::MissingKey,
-            "a bucket needs a key".to_owned(),
-            "`credentials` names one of `secrets` with `ACCESS_KEY:SECRET_KEY`",
+            "a bucket requires credentials".to_owned(),
+            "set `credentials` to an entry of `secrets` that contains `ACCESS_KEY:SECRET_KEY`",
         ),
         None if !spec.to.starts_with('/') => refuse(
             "to",
             Code::NotAbsolute,
             "the directory for backups is not an absolute path".to_owned(),
-            "write a directory of the host, such as `/srv/backups`, or `s3://BUCKET/PREFIX`",
+            "write a host directory, such as `/srv/backups`, or `s3://BUCKET/PREFIX`",
         ),
         _ => {}
     }

@@ -16,19 +16,17 @@ use crate::tree::{Node, insert};
 /// How the image of a service is built. Paths are absolute, or begin with `~`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Build {
-    /// The service.
     pub service: ServiceName,
     /// The name of the image.
     pub image: String,
-    /// Whether the stack file names the image. Its registry may have it then.
+    /// Whether the stack file sets the image name, in which case a registry may have it.
     pub is_named: bool,
-    /// Built although a registry has the image: `pull_policy: build`.
+    /// Build even if a registry has the image (`pull_policy: build`).
     pub always: bool,
-    /// Why it cannot be built. Only for images with a name, which may come from a registry.
+    /// Why it cannot be built. Only set for named images, which can still be pulled.
     pub refusal: Option<String>,
-    /// The directory with the files.
+    /// The build context directory.
     pub context: String,
-    /// The Dockerfile.
     pub dockerfile: Dockerfile,
     /// Build arguments.
     pub arguments: BTreeMap<String, String>,
@@ -40,56 +38,53 @@ pub struct Build {
     pub no_cache: bool,
     /// Stages whose steps run without the cache.
     pub no_cache_stages: BTreeSet<String>,
-    /// Base images are pulled always.
+    /// Always pull base images.
     pub pull: bool,
-    /// The network of commands.
+    /// The network for `RUN` instructions.
     pub network: Option<String>,
     /// The size of `/dev/shm` in bytes.
     pub shm_size: Option<u64>,
-    /// Limits of processes.
+    /// Resource limits for `RUN` instructions.
     pub ulimits: BTreeMap<String, Ulimit>,
     /// Entries of `/etc/hosts`.
     pub hosts: Vec<(String, String)>,
-    /// Further names of the image.
+    /// Additional image tags.
     pub tags: Vec<String>,
-    /// Further contexts by name.
+    /// Additional build contexts by name.
     pub contexts: BTreeMap<String, NamedSource>,
     /// Secrets by their id.
     pub secrets: BTreeMap<String, Vec<u8>>,
-    /// SSH agents by their id: a socket, or a private key. Without one: the user's agent.
+    /// SSH agents by id: a socket or a private key. `None` means the user's agent.
     pub ssh: BTreeMap<String, Option<String>>,
-    /// The platforms that the image may have. Without any: that of the host.
+    /// The allowed platforms. Empty means the host's platform.
     pub platforms: Vec<String>,
-    /// Caches of other hosts that it may use: names of images, or `type=registry,ref=NAME`.
+    /// External cache sources: image names, or `type=registry,ref=NAME`.
     pub cache_from: Vec<String>,
-    /// Caches that it writes.
+    /// Cache export destinations.
     pub cache_to: Vec<String>,
 }
 
 /// Where the Dockerfile is.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Dockerfile {
-    /// A file.
     File(String),
-    /// The stack file has its content.
+    /// The content is inline in the stack file.
     Inline(String),
 }
 
-/// A further context.
+/// An additional build context.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum NamedSource {
-    /// A directory.
     Directory(String),
-    /// An image.
     Image(String),
     /// The image of another service.
     Service(ServiceName),
 }
 
-/// The networks of builds.
+/// The network modes that builds support.
 const NETWORKS: [&str; 4] = ["default", "bridge", "none", "host"];
 
-/// Gives images that are built the name that Docker Compose gives them, where the file has none. Returns the services.
+/// Gives built images without a name the default name that Docker Compose uses. Returns the affected services.
 pub(crate) fn name_images(root: &mut Node, stack: &StackName) -> BTreeSet<String> {
     let mut unnamed = BTreeSet::new();
     let services = root.as_mapping_mut().and_then(|top| top.get_mut("services"));
@@ -105,7 +100,7 @@ pub(crate) fn name_images(root: &mut Node, stack: &StackName) -> BTreeSet<String
     unnamed
 }
 
-/// The builds of a stack. One that needs the image of another comes after it.
+/// The builds of a stack, in dependency order.
 pub(crate) fn builds(
     root: &Node,
     unnamed: &BTreeSet<String>,
@@ -136,7 +131,7 @@ fn build(
 ) -> Option<Build> {
     let image = service.node("image")?;
     let fields = service.fields("build");
-    // An image with a name may come from a registry, so the file can be deployed in spite of what a build refuses.
+    // A named image can be pulled instead, so build errors must not prevent the deploy.
     let mut apart = Journal::default();
     let of_build = if is_named { &mut apart } else { &mut *journal };
     let mut made = read(name, &fields, top, context, of_build);
@@ -235,7 +230,11 @@ fn tags(fields: &Fields<'_>, journal: &mut Journal) -> Vec<String> {
     let mut tags = Vec::new();
     for (index, node) in fields.items("tags").iter().enumerate() {
         let Some(tag) = node.as_text().filter(|tag| !tag.is_empty()) else { continue };
-        let reason = if tag.contains('@') { Some("a new image has no digest") } else { container::image_problem(tag) };
+        let reason = if tag.contains('@') {
+            Some("an image to be built cannot have a digest")
+        } else {
+            container::image_problem(tag)
+        };
         match reason {
             None => tags.push(tag.to_owned()),
             Some(reason) => journal.push(
@@ -243,7 +242,7 @@ fn tags(fields: &Fields<'_>, journal: &mut Journal) -> Vec<String> {
                     Code::BadValue,
                     node.place,
                     &list.index(index),
-                    format!("{} is not the name of an image: {reason}", node.quoted()),
+                    format!("{} is not a valid image name: {reason}", node.quoted()),
                 )
                 .hint("write `team/app:1.2`"),
             ),
@@ -258,9 +257,9 @@ fn is_address(text: &str) -> bool {
 
 fn refuse_address(fields: &Fields<'_>, key: &str, journal: &mut Journal) {
     let Some(node) = fields.node(key) else { return };
-    let text = format!("{} is refused: files of a build are not fetched from the network", node.quoted());
+    let text = format!("{} is not supported: build files are not fetched from the network", node.quoted());
     let problem = Problem::new(Code::Refused, node.place, &fields.path.key(key), text);
-    journal.push(problem.hint("clone the repository, and name its directory"));
+    journal.push(problem.hint("clone the repository and use its directory"));
 }
 
 fn contexts(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> BTreeMap<String, NamedSource> {
@@ -273,7 +272,7 @@ fn contexts(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -
         } else if let Some(service) = text.strip_prefix("service:") {
             let Ok(service) = service.parse() else {
                 let path = named.path.key(name);
-                let problem = format!("{} names no service", entry.node.quoted());
+                let problem = format!("{} does not name a service", entry.node.quoted());
                 journal
                     .push(Problem::new(Code::BadValue, entry.node.place, &path, problem).hint("write `service:NAME`"));
                 continue;
@@ -303,7 +302,7 @@ fn ssh(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> BTr
     agents
 }
 
-/// What the secrets of a build hold. Their id is `target`, else their key.
+/// The contents of a build's secrets. Each id is the `target`, or else the key.
 fn secrets(
     fields: &Fields<'_>,
     top: &Fields<'_>,
@@ -315,12 +314,12 @@ fn secrets(
     for (index, node) in fields.items("secrets").iter().enumerate() {
         let reference = Fields::new(node, list.index(index));
         let Some(source) = reference.text("source", journal) else { continue };
-        // A key that is not defined is reported where references are checked.
+        // The consistency check reports undefined keys.
         let Some(entry) = known.mapping.and_then(|known| known.get(&source)) else { continue };
         let file = Fields { mapping: entry.node.as_mapping(), path: known.path.key(&source), place: entry.key_place };
         if file.boolean("external", journal) == Some(true) {
             let text = format!(
-                "the secret `{}` is in the cluster, which does not give it to builds",
+                "the secret `{}` is stored in the cluster and is not available to builds",
                 crate::tree::shortened(&source)
             );
             let problem = Problem::new(Code::Refused, node.place, &reference.path, text);
@@ -336,7 +335,7 @@ fn secrets(
     secrets
 }
 
-/// Sorts builds after those whose images they need.
+/// Sorts builds after their dependencies.
 fn in_order(mut left: Vec<Build>, services: &Fields<'_>, journal: &mut Journal) -> Vec<Build> {
     let mut sorted: Vec<Build> = Vec::new();
     for build in &left {
@@ -348,7 +347,7 @@ fn in_order(mut left: Vec<Build>, services: &Fields<'_>, journal: &mut Journal) 
                 continue;
             }
             let path = fields.path.key("build");
-            let problem = format!("the build needs the service `{service}`, which is not there");
+            let problem = format!("the build needs the service `{service}`, which does not exist");
             let problem = Problem::new(Code::Undefined, fields.key_place("build"), &path.key(name), problem);
             let names = services.into_iter().flatten().map(|(name, _)| name.as_str());
             journal.push(match did_you_mean(service.as_str(), names) {
@@ -365,7 +364,7 @@ fn in_order(mut left: Vec<Build>, services: &Fields<'_>, journal: &mut Journal) 
         };
         let Some(next) = left.iter().position(|build| !waits(build)) else {
             let names: Vec<String> = left.iter().map(|build| format!("`{}`", build.service)).collect();
-            let text = format!("the builds of {} need each other", names.join(", "));
+            let text = format!("the builds of {} depend on each other", names.join(", "));
             let fields = services.fields(left[0].service.as_str());
             let problem = Problem::new(Code::DependencyCycle, fields.key_place("build"), &fields.path, text);
             journal.push(problem.hint("remove one of the `additional_contexts`"));

@@ -22,7 +22,7 @@ use crate::diagnostic::{Journal, Problem};
 use crate::schema::check::as_integer;
 use crate::tree::Value;
 
-/// The container; `None` when it has no image, which the journal says.
+/// Lowers the container. Returns `None` if it has no image, which is reported in the journal.
 pub(super) fn container(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> Option<ContainerSpec> {
     let image = image(fields, "image", journal);
     let (environment, environment_removed) = environment(fields, journal);
@@ -93,7 +93,7 @@ pub(super) fn container(fields: &Fields<'_>, context: &Context<'_>, journal: &mu
     image.map(|_| spec)
 }
 
-/// How much it may write into its root file system.
+/// The size limit of the container's writable layer.
 fn storage_size(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
     let options = fields.fields("storage_opt");
     for (key, entry) in options.mapping.into_iter().flatten().filter(|(key, _)| *key != "size") {
@@ -103,7 +103,8 @@ fn storage_size(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
                 entry.key_place,
                 &options.path.key(key),
                 format!(
-                    "`storage_opt: {{{key}: …}}` is refused: hosts limit the size of root file systems and nothing else"
+                    "`storage_opt: {{{key}: …}}` is not supported: hosts can only limit the size of the root \
+                     filesystem"
                 ),
             )
             .hint("remove it; the option is `size`, as in `storage_opt: {size: 10G}`"),
@@ -114,20 +115,15 @@ fn storage_size(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
         && let Some(node) = options.node("size")
     {
         journal.push(
-            Problem::new(
-                Code::BadValue,
-                node.place,
-                &options.path.key("size"),
-                "nothing can be written to a size of 0",
-            )
-            .hint("write a size such as `10G`, or `read_only: true` for a container that writes nothing"),
+            Problem::new(Code::BadValue, node.place, &options.path.key("size"), "a size of 0 leaves no space to write")
+                .hint("write a size such as `10G`, or `read_only: true` for a container that writes nothing"),
         );
         return None;
     }
     Some(size)
 }
 
-/// The image that a key names.
+/// Parses the image under `key`.
 pub(super) fn image(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Option<Image> {
     let node = fields.node(key)?;
     let reference = node.as_text()?.to_owned();
@@ -138,14 +134,14 @@ pub(super) fn image(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Op
                 Code::BadValue,
                 node.place,
                 &path,
-                format!("{} is not the name of an image: {reason}", node.quoted()),
+                format!("{} is not a valid image name: {reason}", node.quoted()),
             )
             .hint("write `nginx:1.27` or `registry.example:5000/team/app:1.2`"),
         );
         return None;
     }
     let last = reference.rsplit('/').next().unwrap_or_default();
-    // A name that the stack file does not give stands where `build` does.
+    // A generated image name has the span of the `build` key.
     let is_built = fields.node("build").is_some() && node.place == fields.key_place("build");
     if !is_built && !reference.contains('@') && last.split_once(':').is_none_or(|(_, tag)| tag == "latest") {
         journal.push(
@@ -153,10 +149,10 @@ pub(super) fn image(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Op
                 Code::FloatingTag,
                 node.place,
                 &path,
-                format!("{} names no version, so each deploy may bring another one", node.quoted()),
+                format!("{} has no version tag, so each deploy may get a different version", node.quoted()),
             )
             .hint(format!(
-                "name a version: `{}:VERSION`",
+                "specify a version: `{}:VERSION`",
                 crate::tree::shortened(reference.trim_end_matches(":latest"))
             )),
         );
@@ -164,7 +160,7 @@ pub(super) fn image(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Op
     Some(Image { reference, digest: None })
 }
 
-/// Why a text cannot be the name of an image (OCI distribution specification, and Docker's rule for host names).
+/// Why a string is not a valid image name (OCI distribution specification, and Docker's rule for host names).
 pub(super) fn image_problem(reference: &str) -> Option<&'static str> {
     let name = reference.split('@').next().unwrap_or_default();
     if let Some((_, digest)) = reference.split_once('@') {
@@ -174,7 +170,7 @@ pub(super) fn image_problem(reference: &str) -> Option<&'static str> {
                 && hex.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         });
         if !known {
-            return Some("after `@` come `sha256:` and 64 hexadecimal digits");
+            return Some("`@` must be followed by `sha256:` and 64 hexadecimal digits");
         }
     }
     let (host, rest) = match name.split_once('/') {
@@ -190,7 +186,7 @@ pub(super) fn image_problem(reference: &str) -> Option<&'static str> {
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'-' | b':' | b'[' | b']' | b'_'))
     {
-        return Some("the name of the registry has a character that host names cannot have");
+        return Some("the registry name contains a character that is not allowed in host names");
     }
     if repository.is_empty() {
         return Some("the name is empty");
@@ -204,7 +200,7 @@ pub(super) fn image_problem(reference: &str) -> Option<&'static str> {
             && part.bytes().last().is_some_and(|byte| byte.is_ascii_alphanumeric())
     };
     if !repository.split('/').all(component) {
-        return Some("it has a part that is empty, or a character that is not one of a-z, 0-9, `.`, `_`, `-`");
+        return Some("it has an empty component, or a character other than a-z, 0-9, `.`, `_`, `-`");
     }
     if let Some(tag) = tag {
         let fits = !tag.is_empty()
@@ -212,7 +208,7 @@ pub(super) fn image_problem(reference: &str) -> Option<&'static str> {
             && !tag.starts_with(['.', '-'])
             && tag.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'_' | b'.' | b'-'));
         if !fits {
-            return Some("the tag after `:` has a character that tags cannot have, or is empty");
+            return Some("the tag after `:` is empty or contains an invalid character");
         }
     }
     None
@@ -223,14 +219,14 @@ pub(super) fn environment(fields: &Fields<'_>, journal: &mut Journal) -> (BTreeM
     let mut set = BTreeMap::new();
     let mut removed = Vec::new();
     for (name, entry) in environment.mapping.into_iter().flatten() {
-        // `- DEBUG = true` would set a variable that nobody reads.
+        // `- DEBUG = true` would set a variable with a trailing space in its name.
         if name.is_empty() || name.contains(['=', '\0']) || name.trim() != name {
             journal.push(
                 Problem::new(
                     Code::BadValue,
                     entry.key_place,
                     &environment.path.key(name),
-                    "the name of a variable is empty, or has a character or a space around it that names cannot have",
+                    "the variable name is empty, contains an invalid character, or has surrounding spaces",
                 )
                 .hint("write `NAME: value`, or `- NAME=value` in a list"),
             );
@@ -256,7 +252,7 @@ pub(super) fn absolute(fields: &Fields<'_>, key: &str, journal: &mut Journal) ->
                 &fields.path.key(key),
                 format!("{} is not an absolute path", node.quoted()),
             )
-            .hint("a path in the container begins with `/`"),
+            .hint("a path in the container must start with `/`"),
         );
         return None;
     }
@@ -281,9 +277,9 @@ fn host_name(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Option<St
             Code::BadValue,
             node.place,
             &fields.path.key(key),
-            format!("{} is not a host name", node.quoted()),
+            format!("{} is not a valid host name", node.quoted()),
         )
-        .hint("host names have letters, digits, `-` and `.`, at most 64 characters"),
+        .hint("host names consist of at most 64 letters, digits, `-` and `.`"),
     );
     None
 }
@@ -334,14 +330,14 @@ fn addresses(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Vec<IpAdd
                     &list.index(index),
                     format!("{} is not an IP address", node.quoted()),
                 )
-                .hint("a name server is given by its address, such as `9.9.9.9`"),
+                .hint("specify a DNS server by its IP address, such as `9.9.9.9`"),
             ),
         }
     }
     addresses
 }
 
-/// The signals that a process can be asked to end with (`signal(7)`).
+/// The valid stop signals (`signal(7)`).
 const SIGNALS: [&str; 31] = [
     "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
     "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
@@ -392,11 +388,17 @@ fn healthcheck(fields: &Fields<'_>, journal: &mut Journal) -> Option<Healthcheck
         match (test.first().map(String::as_str), test.len()) {
             (None, _) | (Some("NONE"), 1) | (Some("CMD-SHELL"), 2) | (Some("CMD"), 2..) => {}
             (Some("CMD-SHELL"), length) if length > 2 => journal.push(
-                Problem::new(Code::BadValue, node.place, &path, "`CMD-SHELL` takes one shell command in one text")
-                    .hint("put the whole command in one item, or use `CMD` with a list of words"),
+                Problem::new(
+                    Code::BadValue,
+                    node.place,
+                    &path,
+                    "`CMD-SHELL` takes one shell command as a single string",
+                )
+                .hint("put the whole command in one item, or use `CMD` with a list of words"),
             ),
             (Some("NONE"), _) => journal.push(
-                Problem::new(Code::BadValue, node.place, &path, "`NONE` stands alone").hint("write `test: [NONE]`"),
+                Problem::new(Code::BadValue, node.place, &path, "`NONE` takes no arguments")
+                    .hint("write `test: [NONE]`"),
             ),
             (Some("CMD" | "CMD-SHELL"), _) => journal.push(
                 Problem::new(Code::BadValue, node.place, &path, "the test has no command")
@@ -407,9 +409,9 @@ fn healthcheck(fields: &Fields<'_>, journal: &mut Journal) -> Option<Healthcheck
                     Code::BadValue,
                     node.place,
                     &path,
-                    "a test given as a list begins with `CMD`, `CMD-SHELL` or `NONE`",
+                    "a test given as a list must start with `CMD`, `CMD-SHELL` or `NONE`",
                 )
-                .hint("put `CMD` in front of the words, or write the test as one text"),
+                .hint("add `CMD` as the first item, or write the test as a single string"),
             ),
         }
     }
@@ -423,7 +425,7 @@ fn healthcheck(fields: &Fields<'_>, journal: &mut Journal) -> Option<Healthcheck
     })
 }
 
-/// Rules as the kernel's control groups have them: `c 10:* rwm`.
+/// Parses device cgroup rules such as `c 10:* rwm`.
 fn device_rules(fields: &Fields<'_>, journal: &mut Journal) -> Vec<String> {
     let list = fields.path.key("device_cgroup_rules");
     let mut rules = Vec::new();
@@ -438,9 +440,12 @@ fn device_rules(fields: &Fields<'_>, journal: &mut Journal) -> Vec<String> {
                 Code::BadDevice,
                 node.place,
                 &list.index(index),
-                format!("{} is not a rule for devices", node.quoted()),
+                format!("{} is not a valid device cgroup rule", node.quoted()),
             )
-            .hint("write `c 10:200 rwm`: `a`, `b` or `c`, the two numbers or `*`, and any of `r`, `w` and `m`"),
+            .hint(
+                "write `c 10:200 rwm`: `a`, `b` or `c`, the major and minor numbers or `*`, and any of `r`, `w` \
+                 and `m`",
+            ),
         );
     }
     rules
@@ -459,7 +464,7 @@ fn is_device_rule(text: &str) -> bool {
         && access.chars().all(|letter| matches!(letter, 'r' | 'w' | 'm'))
 }
 
-/// The limits that Linux has (`getrlimit(2)`).
+/// The Linux resource limits (`getrlimit(2)`).
 const LIMITS: [&str; 16] = [
     "as",
     "core",
@@ -488,11 +493,11 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
                 Code::NotAllowed,
                 entry.key_place,
                 &path,
-                format!("`{}` is not a limit", crate::tree::shortened(name)),
+                format!("`{}` is not a known ulimit", crate::tree::shortened(name)),
             );
             journal.push(match crate::diagnostic::did_you_mean(name, LIMITS) {
                 Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
-                None => problem.hint(format!("limits are `{}`", LIMITS.join("`, `"))),
+                None => problem.hint(format!("valid ulimits are `{}`", LIMITS.join("`, `"))),
             });
             continue;
         }
@@ -512,9 +517,9 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
                         Code::OutOfRange,
                         entry.node.place,
                         &path,
-                        format!("{} is not a limit", entry.node.quoted()),
+                        format!("{} is not a valid limit", entry.node.quoted()),
                     )
-                    .hint("write a number from 0, or -1 for no limit"),
+                    .hint("write a non-negative number, or -1 for no limit"),
                 );
             }
             continue;
@@ -531,9 +536,9 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
     limits
 }
 
-/// The drivers that hosts have.
+/// The log drivers that hosts support.
 pub const LOG_DRIVERS: [&str; 7] = ["fluentd", "gelf", "journald", "json-file", "local", "none", "syslog"];
-/// Drivers that Docker has, also as plugins, and no host here.
+/// Log drivers that Docker supports, some as plugins, but hosts do not.
 const DRIVERS_ELSEWHERE: [&str; 6] = ["awslogs", "etwlogs", "gcplogs", "logentries", "loki", "splunk"];
 
 fn logging(fields: &Fields<'_>, journal: &mut Journal) -> Logging {
@@ -546,9 +551,15 @@ fn logging(fields: &Fields<'_>, journal: &mut Journal) -> Logging {
                 Code::Noted,
                 node.place,
                 &path,
-                format!("no host has the log driver {}: the output stays on its host, for `stack logs`", node.quoted()),
+                format!(
+                    "the log driver {} is not supported: logs stay on the task's host, for `stack logs`",
+                    node.quoted()
+                ),
             )
-            .hint("`syslog`, `fluentd` and `gelf` send it; a collector such as Fluent Bit passes it on from there"),
+            .hint(
+                "use `syslog`, `fluentd` or `gelf` to send logs to a collector such as Fluent Bit, which can \
+                 forward them",
+            ),
         );
         return Logging::default();
     }
@@ -578,11 +589,11 @@ fn pull_policy(fields: &Fields<'_>, journal: &mut Journal) -> PullPolicy {
                     node.place,
                     &path,
                     format!(
-                        "`pull_policy: {}` is refused: tasks keep the image of their deploy until the next one",
+                        "`pull_policy: {}` is not supported: tasks keep the deployed image until the next deploy",
                         node.quoted().trim_matches('`')
                     ),
                 )
-                .hint("use `always`, which looks for a new version at every deploy"),
+                .hint("use `always`, which checks for a new version at every deploy"),
             );
             PullPolicy::Missing
         }

@@ -9,12 +9,12 @@ use crate::diagnostic::{Journal, Problem};
 use crate::short::device::is_name;
 use crate::tree::{Node, Value};
 
-/// The kind of the devices that NVIDIA's own tool describes on a host.
+/// The CDI kind that NVIDIA's tool generates on a host.
 const NVIDIA: &str = "nvidia.com/gpu";
-/// The most devices that are asked for by their number; more than any host has.
+/// The maximum device `count`; more than any host has.
 const MOST: i64 = 1024;
 
-/// Devices by their path, and those by a name that the hosts know.
+/// Returns the devices given by path, and those given by CDI name.
 pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<DeviceMapping>, Vec<String>) {
     let list = fields.path.key("devices");
     let (mut devices, mut names) = (Vec::new(), Vec::new());
@@ -31,9 +31,9 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
                         Code::BadDevice,
                         node.place,
                         &device.path,
-                        "the description on the hosts determines path and permissions of a named device",
+                        "the CDI spec on the hosts determines the path and permissions of a named device",
                     )
-                    .hint(format!("write `{source}` alone")),
+                    .hint(format!("write only `{source}`")),
                 );
             } else if !names.contains(&source) {
                 names.push(source);
@@ -42,8 +42,8 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
         }
         if !source.starts_with('/') || !target.starts_with('/') {
             journal.push(
-                Problem::new(Code::NotAbsolute, node.place, &device.path, "the paths of a device are absolute")
-                    .hint("write `/dev/NAME`, or the name of a device that the hosts know: `vendor.com/class=name`"),
+                Problem::new(Code::NotAbsolute, node.place, &device.path, "device paths must be absolute")
+                    .hint("write `/dev/NAME`, or a CDI device name: `vendor.com/class=name`"),
             );
             continue;
         }
@@ -54,7 +54,7 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
                     Code::BadDevice,
                     device.node("permissions").map_or(node.place, |node| node.place),
                     &device.path,
-                    "the permissions of a device are any of `r`, `w` and `m`",
+                    "device permissions must be a combination of `r`, `w` and `m`",
                 )
                 .hint("write `rwm` for all of them"),
             );
@@ -74,8 +74,8 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
     (devices, names)
 }
 
-/// The names that the requests below a key come to. `says_capabilities`: what is asked for is told by `capabilities`, and not by
-/// the key.
+/// Resolves the device requests under `key` to CDI names. If `says_capabilities`, the device type comes from
+/// `capabilities` rather than from the key.
 fn requested(fields: &Fields<'_>, key: &str, says_capabilities: bool, journal: &mut Journal) -> Vec<String> {
     let list = fields.path.key(key);
     let mut names = Vec::new();
@@ -91,13 +91,13 @@ fn requested(fields: &Fields<'_>, key: &str, says_capabilities: bool, journal: &
         match driver {
             "cdi" if request.items("device_ids").is_empty() => wrong(
                 "device_ids",
-                &|_| "the driver `cdi` is asked for devices by their names".to_owned(),
+                &|_| "the driver `cdi` requires device names".to_owned(),
                 "list the names under `device_ids`: `vendor.com/class=name`",
             ),
             "cdi" => names.extend(identified(&request, "", journal)),
             "" | "nvidia" if says_capabilities && lacks_gpu(&request) => wrong(
                 "capabilities",
-                &|_| "hosts know devices with the capability `gpu` alone, and it is not asked for".to_owned(),
+                &|_| "only devices with the capability `gpu` are supported, and it is not requested".to_owned(),
                 "write `capabilities: [gpu]`, or name other devices under the driver `cdi` or the key `devices`",
             ),
             "" | "nvidia" if request.node("device_ids").is_some() => {
@@ -110,15 +110,15 @@ fn requested(fields: &Fields<'_>, key: &str, says_capabilities: bool, journal: &
                 }
                 Some(Value::Integer(_)) => wrong(
                     "count",
-                    &|count| format!("{count} is not a number of devices that a task can have"),
+                    &|count| format!("{count} is not a valid device count"),
                     "write a number from 1 to 1024, or `all`",
                 ),
-                // Refused before, as it is no number.
+                // Not a number; already reported.
                 Some(_) => {}
             },
             _ => wrong(
                 "driver",
-                &|driver| format!("hosts have no device driver {driver}"),
+                &|driver| format!("the device driver {driver} is not supported"),
                 "write `nvidia`, or `cdi` with the names of the devices under `device_ids`: `vendor.com/class=name`",
             ),
         }
@@ -126,13 +126,13 @@ fn requested(fields: &Fields<'_>, key: &str, says_capabilities: bool, journal: &
     names
 }
 
-/// Whether capabilities are named, and those of graphics processors are not among them.
+/// Whether capabilities are listed but none of them is a GPU capability.
 fn lacks_gpu(request: &Fields<'_>) -> bool {
     request.node("capabilities").is_some()
         && !request.items("capabilities").iter().any(|capability| capability.as_text() == Some("gpu"))
 }
 
-/// The devices under `device_ids`: by their whole names, or by their number or identifier within a kind.
+/// The devices under `device_ids`: full CDI names, or an index or id within `kind`.
 fn identified(request: &Fields<'_>, kind: &str, journal: &mut Journal) -> Vec<String> {
     let list = request.path.key("device_ids");
     let ids = request.texts("device_ids", journal).unwrap_or_default();
@@ -145,11 +145,11 @@ fn identified(request: &Fields<'_>, kind: &str, journal: &mut Journal) -> Vec<St
         }
         let (what, hint) = match kind {
             "" => (
-                "is not a name that the driver `cdi` has",
+                "is not a valid name for the driver `cdi`",
                 "write the vendor, the class and the device: `vendor.com/class=name`",
             ),
             _ => (
-                "is neither the number nor the identifier of a device",
+                "is neither a device index nor a device id",
                 "write a number such as `0`, or an identifier such as `GPU-3faa8a4d`",
             ),
         };

@@ -1,4 +1,4 @@
-//! Pure. `x-stack-docker-socket`: the Docker API of the host in a task.
+//! Pure. `x-stack-docker-socket`: exposes the host's Docker API to a task.
 
 use std::path::Path;
 
@@ -12,7 +12,8 @@ use crate::tree::Node;
 
 const KEY: &str = "x-stack-docker-socket";
 
-/// Gives all mounts of Docker's socket the chosen one. A service without such a mount gets one at the usual path.
+/// Points all mounts of the Docker socket at the selected socket. A service without such a mount gets one at the usual
+/// path.
 pub(super) fn give(service: &Fields<'_>, mounts: &mut Vec<Mount>, journal: &mut Journal) {
     let Some(choice) = service.node(KEY).and_then(Node::as_text) else { return };
     let source = MountSource::Bind {
@@ -33,7 +34,7 @@ pub(super) fn give(service: &Fields<'_>, mounts: &mut Vec<Mount>, journal: &mut 
             (mount.source, mount.read_only) = (source.clone(), true);
         }
     } else if mounts.iter().any(|mount| USUAL_SOCKETS.contains(&mount.target.as_str())) {
-        let text = format!("`{KEY}` needs `{usual}`, and `volumes` mounts something else there");
+        let text = format!("`{KEY}` needs `{usual}`, but `volumes` mounts something else there");
         let problem = Problem::new(Code::Conflict, service.key_place(KEY), &service.path.key(KEY), text);
         journal.push(problem.hint("remove one of the two"));
     } else {

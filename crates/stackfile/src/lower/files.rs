@@ -12,7 +12,7 @@ use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem};
 use crate::tree::Node;
 
-/// All files of a stack together hold at most so much, in bytes: a deploy is one message.
+/// The maximum total size of a stack's secrets and configs in bytes, because a deploy is a single request.
 const LARGEST_STACK: usize = 4 * 1024 * 1024;
 
 const fn section(kind: FileKind) -> &'static str {
@@ -59,9 +59,7 @@ pub(super) fn files(
                     Code::TooMuchContent,
                     entry.key_place,
                     &file.path,
-                    format!(
-                        "the stack's secrets and configs hold {all} bytes together; at most {LARGEST_STACK} are taken"
-                    ),
+                    format!("the stack's secrets and configs total {all} bytes; the limit is {LARGEST_STACK}"),
                 )
                 .hint("put large files into an image or on a volume"),
             );
@@ -93,7 +91,7 @@ fn template(file: &Fields<'_>, journal: &mut Journal) -> bool {
     }
 }
 
-/// What a file holds.
+/// Reads the content of a secret or config.
 pub(super) fn content(
     file: &Fields<'_>,
     kind: FileKind,
@@ -112,7 +110,7 @@ pub(super) fn content(
                         &file.path.key("file"),
                         format!("the file {} of the {kind} cannot be read: {reason}", node.quoted()),
                     )
-                    .hint("the path is relative to the stack file's directory, on the computer that deploys"),
+                    .hint("the path is relative to the stack file's directory on the deploying machine"),
                 );
                 None
             }
@@ -148,7 +146,7 @@ fn small(bytes: Vec<u8>, node: &Node, path: &Path<'_>, kind: FileKind, journal: 
             Code::TooMuchContent,
             node.place,
             path,
-            format!("the {kind} holds more than {} bytes", Content::LARGEST),
+            format!("the {kind} is larger than {} bytes", Content::LARGEST),
         )
         .hint("put a large file into an image or on a volume"),
     );
@@ -184,9 +182,9 @@ pub(super) fn references(service: &Fields<'_>, kind: FileKind, journal: &mut Jou
                     Code::Conflict,
                     fields.node("target").map_or(node.place, |node| node.place),
                     &fields.path.key("target"),
-                    format!("`{}` is at this place already", crate::tree::shortened(&other.source)),
+                    format!("`{}` is already mounted at this path", crate::tree::shortened(&other.source)),
                 )
-                .hint("give one of the two another `target`"),
+                .hint("give one of the two a different `target`"),
             );
             continue;
         }
@@ -198,7 +196,7 @@ pub(super) fn references(service: &Fields<'_>, kind: FileKind, journal: &mut Jou
     references
 }
 
-/// Where it is: below `/run/secrets` or `/` where nothing absolute is said.
+/// The mount path. A relative target is resolved under `/run/secrets` or `/`.
 fn target(fields: &Fields<'_>, kind: FileKind, source: &str, journal: &mut Journal) -> Option<String> {
     let given = fields.text("target", journal).filter(|target| !target.is_empty());
     let name = given.as_deref().unwrap_or(source);
@@ -209,9 +207,9 @@ fn target(fields: &Fields<'_>, kind: FileKind, source: &str, journal: &mut Journ
     };
     let node = fields.node("target").or_else(|| fields.node("source"))?;
     let problem = if target.ends_with('/') {
-        Some(("names a directory", "write the path of a file"))
+        Some(("is a directory", "write the path of a file"))
     } else if target.split('/').any(|part| part == "..") {
-        Some(("leaves the directory that it names", "write the path without `..`"))
+        Some(("escapes its directory", "write the path without `..`"))
     } else {
         None
     };
@@ -237,9 +235,9 @@ fn number(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Option<u32> 
                 Code::BadValue,
                 node.place,
                 &fields.path.key(key),
-                format!("{} is not the number of a user or group", node.quoted()),
+                format!("{} is not a numeric user or group id", node.quoted()),
             )
-            .hint("write a number, such as `\"1000\"`: names are those of the image, which is not looked into here"),
+            .hint("write a number, such as `\"1000\"`: names are defined in the image and cannot be resolved here"),
         );
     }
     number

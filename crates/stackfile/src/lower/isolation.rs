@@ -10,7 +10,7 @@ use super::service::not_allowed;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 
-/// The capabilities of Linux (`capabilities(7)`), without their prefix.
+/// The Linux capabilities (`capabilities(7)`), without the `CAP_` prefix.
 const CAPABILITIES: [&str; 41] = [
     "AUDIT_CONTROL",
     "AUDIT_READ",
@@ -80,7 +80,7 @@ pub(super) fn capabilities(fields: &Fields<'_>, key: &str, journal: &mut Journal
     names
 }
 
-/// What `security_opt` says.
+/// The parsed `security_opt` settings.
 pub(super) struct Security {
     pub no_new_privileges: bool,
     pub seccomp: SeccompProfile,
@@ -116,18 +116,18 @@ pub(super) fn security(fields: &Fields<'_>, context: &Context<'_>, journal: &mut
                         Code::BadValue,
                         node.place,
                         &path,
-                        format!("the seccomp profile of {} is not a JSON object", node.quoted()),
+                        format!("the seccomp profile in {} is not a JSON object", node.quoted()),
                     )
-                    .hint("a profile has the form of Docker's: `{\"defaultAction\": …, \"syscalls\": […]}`"),
+                    .hint("use Docker's profile format: `{\"defaultAction\": …, \"syscalls\": […]}`"),
                 ),
                 Err(reason) => journal.push(
                     Problem::new(
                         Code::Unreadable,
                         node.place,
                         &path,
-                        format!("the seccomp profile of {} cannot be read: {reason}", node.quoted()),
+                        format!("the seccomp profile in {} cannot be read: {reason}", node.quoted()),
                     )
-                    .hint("the path is relative to the stack file's directory; `seccomp=unconfined` means none"),
+                    .hint("the path is relative to the stack file's directory; `seccomp=unconfined` disables seccomp"),
                 ),
             },
             ("systempaths", "unconfined") => security.system_paths_unconfined = true,
@@ -141,7 +141,7 @@ pub(super) fn security(fields: &Fields<'_>, context: &Context<'_>, journal: &mut
                     Code::NotAllowed,
                     node.place,
                     &path,
-                    format!("{} is not an option of a label", node.quoted()),
+                    format!("{} is not a valid SELinux label option", node.quoted()),
                 )
                 .hint(
                     "write `label=disable`, or `label=` with `user:`, `role:`, `type:`, `level:` or `filetype:` and a value, such as `label=type:container_init_t`",
@@ -152,7 +152,7 @@ pub(super) fn security(fields: &Fields<'_>, context: &Context<'_>, journal: &mut
                     Code::Refused,
                     node.place,
                     &path,
-                    format!("the security option {} is refused: hosts apply no such setting", node.quoted()),
+                    format!("the security option {} is not supported: hosts do not apply this setting", node.quoted()),
                 )
                 .hint("remove it; seccomp, capabilities, AppArmor and masked paths protect the host"),
             ),
@@ -164,7 +164,8 @@ pub(super) fn security(fields: &Fields<'_>, context: &Context<'_>, journal: &mut
                     format!("{} is not a security option", node.quoted()),
                 )
                 .hint(
-                    "known are `no-new-privileges`, `seccomp=unconfined`, `seccomp=FILE`, `apparmor=unconfined`, `apparmor=NAME`, `label=OPTION` and `systempaths=unconfined`",
+                    "valid options are `no-new-privileges`, `seccomp=unconfined`, `seccomp=FILE`, \
+                     `apparmor=unconfined`, `apparmor=NAME`, `label=OPTION` and `systempaths=unconfined`",
                 ),
             ),
         }
@@ -172,7 +173,7 @@ pub(super) fn security(fields: &Fields<'_>, context: &Context<'_>, journal: &mut
     security
 }
 
-/// Adds what follows `label=`. Whether there is such an option, and its value can be in a label.
+/// Adds the option that follows `label=`. Returns false if the option is unknown or its value is invalid in a label.
 fn add_label_option(options: &mut SelinuxOptions, text: &str) -> bool {
     if text == "disable" {
         options.disabled = true;
@@ -209,7 +210,7 @@ pub(super) fn network_mode(fields: &Fields<'_>, journal: &mut Journal) -> Networ
                     node.place,
                     &path,
                     format!(
-                        "`network_mode: {}` is refused: it would need both containers on the same host",
+                        "`network_mode: {}` is not supported: it would need both containers on the same host",
                         node.quoted().trim_matches('`')
                     ),
                 )
@@ -237,7 +238,7 @@ pub(super) fn namespace(fields: &Fields<'_>, key: &str, journal: &mut Journal) -
                     node.place,
                     &path,
                     format!(
-                        "`{key}: {}` is refused: it would need both containers on the same host",
+                        "`{key}: {}` is not supported: it would need both containers on the same host",
                         node.quoted().trim_matches('`')
                     ),
                 )
@@ -252,7 +253,7 @@ pub(super) fn namespace(fields: &Fields<'_>, key: &str, journal: &mut Journal) -
     }
 }
 
-/// Whether it has the host's name; then it can have none of its own.
+/// The UTS mode. A container that shares the host's UTS namespace cannot set its own host name.
 pub(super) fn uts_mode(fields: &Fields<'_>, journal: &mut Journal) -> NamespaceMode {
     let mode = namespace(fields, "uts", journal);
     for key in ["hostname", "domainname"] {
@@ -264,20 +265,20 @@ pub(super) fn uts_mode(fields: &Fields<'_>, journal: &mut Journal) -> NamespaceM
                     &fields.path.key("uts"),
                     format!("`uts: host` cannot be used together with `{key}`"),
                 )
-                .hint("remove one of the two: with `uts: host` it has the name of its host"),
+                .hint("remove one of the two: with `uts: host` the container uses its host's name"),
             );
         }
     }
     mode
 }
 
-/// The runtime; `None` is the hosts' own, also by the names that other engines have for the usual one.
+/// The OCI runtime. `None` selects the built-in one, as do the names that other engines use for their default.
 pub(super) fn runtime(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
     let usual = ["runc", "io.containerd.runc.v2", "stack", ""];
     fields.text("runtime", journal).filter(|name| !usual.contains(&name.as_str()))
 }
 
-/// Whose users its users are.
+/// The user namespace mode.
 pub(super) fn user_namespace(fields: &Fields<'_>, journal: &mut Journal) -> UserNamespaceMode {
     let Some(node) = fields.node("userns_mode") else { return UserNamespaceMode::Default };
     match node.as_text().unwrap_or_default() {
@@ -289,7 +290,7 @@ pub(super) fn user_namespace(fields: &Fields<'_>, journal: &mut Journal) -> User
                     let problem = format!("`userns_mode: private` cannot be used together with `{key}: {value}`");
                     journal.push(
                         Problem::new(Code::Conflict, fields.key_place(key), &fields.path.key(key), problem)
-                            .hint("remove one of the two: root in a user namespace has no rights on the host"),
+                            .hint("remove one of the two: root in a user namespace has no privileges on the host"),
                     );
                 }
             }
@@ -302,20 +303,21 @@ pub(super) fn user_namespace(fields: &Fields<'_>, journal: &mut Journal) -> User
     }
 }
 
-/// Keys of which only the value that every container has is taken.
+/// Checks keys that accept only their default value.
 pub(super) fn fixed(fields: &Fields<'_>, journal: &mut Journal) {
-    for (key, fine, reason) in [("isolation", &["default", ""][..], "other isolation is for Windows containers")] {
+    for (key, fine, reason) in [("isolation", &["default", ""][..], "other isolation modes are for Windows containers")]
+    {
         let Some(node) = fields.node(key) else { continue };
         if fine.contains(&node.as_text().unwrap_or_default()) {
             continue;
         }
         let written = node.quoted();
         let written = written.trim_matches('`');
-        let problem = format!("`{key}: {written}` is refused: {reason}");
+        let problem = format!("`{key}: {written}` is not supported: {reason}");
         let fine = fine.first().copied().unwrap_or_default();
         journal.push(
             Problem::new(Code::Refused, node.place, &fields.path.key(key), problem)
-                .hint(format!("remove it, or write `{key}: {fine}`, which every container has")),
+                .hint(format!("remove it, or write `{key}: {fine}`, which is the default")),
         );
     }
 }

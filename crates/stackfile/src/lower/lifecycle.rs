@@ -12,7 +12,7 @@ use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
 use crate::tree::Node;
 
-/// The services that it needs, of those that are deployed with it.
+/// The service's dependencies among the services deployed with it.
 pub(super) fn dependencies(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<ServiceName, Dependency> {
     let list = fields.fields("depends_on");
     let mut dependencies = BTreeMap::new();
@@ -31,7 +31,7 @@ pub(super) fn dependencies(fields: &Fields<'_>, journal: &mut Journal) -> BTreeM
         };
         let optional = one.boolean("required", journal) == Some(false);
         let restart = one.boolean("restart", journal).unwrap_or(false);
-        // Names that cannot be are told where the service is.
+        // An invalid name is reported at the service's definition.
         if let Ok(name) = key.parse() {
             dependencies.insert(name, Dependency { condition, optional, restart });
         }
@@ -39,8 +39,8 @@ pub(super) fn dependencies(fields: &Fields<'_>, journal: &mut Journal) -> BTreeM
     dependencies
 }
 
-/// Services that others wait for the end of. As for Docker Compose, one that says nothing of restarts is not restarted; one
-/// that is restarted whenever it ends would never be waited for in vain.
+/// Handles services whose completion others wait for. As in Docker Compose, such a service is not restarted by default.
+/// One that always restarts would never complete, so it is an error.
 pub(super) fn settle_completion(
     services: &Fields<'_>,
     specs: &mut BTreeMap<ServiceName, ServiceSpec>,
@@ -48,7 +48,7 @@ pub(super) fn settle_completion(
 ) {
     let mut known = specs.keys().cloned().collect::<std::collections::BTreeSet<ServiceName>>();
     for spec in specs.values_mut() {
-        // One of a profile that is not chosen; `required: false` allows it.
+        // Drop optional dependencies (`required: false`) on services whose profile is not enabled.
         spec.depends_on.retain(|name, dependency| known.contains(name) || !dependency.optional);
     }
     let awaited: BTreeMap<ServiceName, ServiceName> = specs
@@ -75,16 +75,17 @@ pub(super) fn settle_completion(
                     holder.key_place(key),
                     &holder.path.key(key),
                     format!(
-                        "`{waiting}` waits until `{name}` has ended well, and it is started again whenever it ends"
+                        "`{waiting}` waits for `{name}` to complete successfully, but that service restarts \
+                         whenever it exits"
                     ),
                 )
-                .hint("write `restart: \"no\"` or `restart: on-failure`, or leave it out"),
+                .hint("write `restart: \"no\"` or `restart: on-failure`, or omit the key"),
             );
         }
     }
 }
 
-/// Commands that are run in a container.
+/// Parses lifecycle hooks, which run in the container.
 pub(super) fn hooks(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Vec<Hook> {
     let list = fields.path.key(key);
     let mut hooks = Vec::new();

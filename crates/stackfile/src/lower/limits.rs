@@ -1,4 +1,4 @@
-//! Pure. Limits and weights that only the host of a container uses, not the planner.
+//! Pure. Limits and weights that only the container's host uses, not the planner.
 
 use stack_model::limits::{BlockDeviceLimit, BlockDeviceWeight, BlockLimitKind, FineLimits};
 
@@ -7,11 +7,10 @@ use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem};
 use crate::tree::{Node, Value};
 
-/// All of them.
 pub(super) fn limits(fields: &Fields<'_>, journal: &mut Journal) -> FineLimits {
     let block = fields.fields("blkio_config");
     FineLimits {
-        // 0 is the usual weight.
+        // 0 means the default weight.
         cpu_shares: fields
             .integer("cpu_shares", 0, 262_144, journal)
             .and_then(|shares| u64::try_from(shares).ok())
@@ -19,7 +18,7 @@ pub(super) fn limits(fields: &Fields<'_>, journal: &mut Journal) -> FineLimits {
             .map(|shares| shares.max(2)),
         cpuset: cpuset(fields, journal),
         memory_and_swap_bytes: memory_and_swap(fields, journal),
-        // -1 is the host's own.
+        // -1 means the host's default.
         swappiness: fields
             .integer("mem_swappiness", -1, 100, journal)
             .and_then(|swappiness| u64::try_from(swappiness).ok()),
@@ -29,7 +28,7 @@ pub(super) fn limits(fields: &Fields<'_>, journal: &mut Journal) -> FineLimits {
     }
 }
 
-/// `0-2,5`.
+/// Parses a CPU list such as `0-2,5`.
 fn cpuset(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
     let text = fields.text("cpuset", journal).filter(|text| !text.is_empty())?;
     let number = |text: &str| text.parse::<u32>().ok().filter(|number| *number < 65_536);
@@ -46,14 +45,14 @@ fn cpuset(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
             Code::BadValue,
             node.place,
             &fields.path.key("cpuset"),
-            format!("{} is not a set of processors", node.quoted()),
+            format!("{} is not a valid CPU set", node.quoted()),
         )
         .hint("write numbers and ranges, such as `0-2,5`"),
     );
     None
 }
 
-/// Memory and swap space together: 0 is as if it were not there, -1 is no limit.
+/// The combined memory and swap limit: 0 means unset, -1 unlimited.
 fn memory_and_swap(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
     let key = "memswap_limit";
     let node = fields.node(key)?;
@@ -72,10 +71,10 @@ fn memory_and_swap(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
     };
     let problem = match memory.filter(|bytes| *bytes > 0) {
         None if unlimited => return None,
-        None => Some(("`memswap_limit` does nothing without a limit of the memory", "add `mem_limit`, or remove it")),
+        None => Some(("`memswap_limit` has no effect without a memory limit", "add `mem_limit`, or remove it")),
         Some(memory) if both < memory => Some((
-            "`memswap_limit` is memory and swap space together, and is less than the memory alone",
-            "raise it: equal to `mem_limit` is no swap space at all",
+            "`memswap_limit` is the total of memory and swap, but is less than the memory limit",
+            "raise it: a value equal to `mem_limit` disables swap",
         )),
         Some(_) => None,
     };
@@ -85,7 +84,7 @@ fn memory_and_swap(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
 }
 
 fn weight(fields: &Fields<'_>, journal: &mut Journal) -> Option<u16> {
-    // 0 is the usual weight, as for Docker.
+    // 0 means the default weight, as in Docker.
     if fields.node("weight").and_then(Node::scalar_text).as_deref() == Some("0") {
         return None;
     }
@@ -131,9 +130,9 @@ fn device_limits(block: &Fields<'_>, journal: &mut Journal) -> Vec<BlockDeviceLi
                         Code::OutOfRange,
                         fields.key_place("rate"),
                         &fields.path.key("rate"),
-                        "a rate of 0 would let nothing through",
+                        "a rate of 0 would block all I/O",
                     )
-                    .hint("write a rate above 0, or leave the device out for no limit"),
+                    .hint("write a rate above 0, or omit the device for no limit"),
                 );
             } else if let Some(path) = path {
                 limits.push(BlockDeviceLimit { path, kind, rate });
@@ -145,12 +144,12 @@ fn device_limits(block: &Fields<'_>, journal: &mut Journal) -> Vec<BlockDeviceLi
 
 fn missing(fields: &Fields<'_>, node: &Node, key: &str, journal: &mut Journal) {
     journal.push(
-        Problem::new(Code::MissingKey, node.place, &fields.path, format!("a device here needs the key `{key}`"))
+        Problem::new(Code::MissingKey, node.place, &fields.path, format!("this device entry needs the key `{key}`"))
             .hint(format!("add `{key}:`")),
     );
 }
 
-/// The path of a block device of the host.
+/// The path of a block device on the host.
 fn device(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Option<String> {
     let Some(path) = fields.text("path", journal) else {
         if fields.node("path").is_none() {
@@ -167,9 +166,9 @@ fn device(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Option<Str
             Code::NotAbsolute,
             fields.node("path").map_or(node.place, |node| node.place),
             written,
-            "the path of a device is absolute",
+            "the device path must be absolute",
         )
-        .hint("write `/dev/NAME`, as it is on the hosts"),
+        .hint("write `/dev/NAME`, as it appears on the hosts"),
     );
     None
 }

@@ -1,5 +1,5 @@
-//! Pure. Converts the canonical tree to a [`StackSpec`]. The tables of `schema` have already refused unsupported keys;
-//! unsupported values are refused here.
+//! Pure. Converts the canonical tree to a [`StackSpec`]. The `schema` tables have already rejected unsupported keys;
+//! unsupported values are rejected here.
 
 mod advice;
 mod backups;
@@ -31,19 +31,19 @@ pub use container::LOG_DRIVERS;
 use read::Fields;
 use service::TakenPorts;
 
-/// What lowering needs beside the tree.
+/// The inputs to lowering other than the tree.
 pub(crate) struct Context<'a> {
-    /// From where relative paths are resolved: absolute, or empty where the caller has no directory.
+    /// The base for relative paths: absolute, or empty if the caller has no directory.
     pub directory: &'a str,
     /// Reads a file (a seccomp profile) by its path as written.
     pub read_file: &'a dyn Fn(&str) -> Result<String, String>,
     /// Reads the file of a secret or config, which need not be text.
     pub read_bytes: &'a dyn Fn(&str) -> Result<Vec<u8>, String>,
-    /// The value of a variable of the environment.
+    /// Looks up an environment variable.
     pub variable: &'a dyn Fn(&str) -> Option<String>,
 }
 
-/// The whole stack; `None` when something is refused, which the journal says.
+/// Lowers the whole stack. Returns `None` on errors, which are reported in the journal.
 pub(crate) fn lower(
     root: &Node,
     name: Option<StackName>,
@@ -62,7 +62,7 @@ pub(crate) fn lower(
             Err(error) => {
                 journal.push(
                     Problem::new(Code::BadName, entry.key_place, &path, format!("{error}"))
-                        .hint("names have letters, digits, `.`, `_` and `-`, at most 63"),
+                        .hint("names consist of at most 63 letters, digits, `.`, `_` and `-`"),
                 );
                 None
             }
@@ -103,8 +103,7 @@ pub(crate) fn lower(
     Some((spec, contents))
 }
 
-/// The other names that services give each other by `links: [db:store]`: aliases on the networks of the linked one. Its own name is
-/// known there anyway.
+/// Turns `links: [db:store]` into aliases on the linked service's networks. Its own name already resolves there.
 fn links(services: &Fields<'_>, made: &mut BTreeMap<ServiceName, ServiceSpec>) {
     let aliases = services.mapping.into_iter().flatten().flat_map(|(_, entry)| {
         let links = entry.node.get("links").and_then(Node::as_sequence).unwrap_or_default();
@@ -123,7 +122,7 @@ fn links(services: &Fields<'_>, made: &mut BTreeMap<ServiceName, ServiceSpec>) {
     }
 }
 
-/// A port that all hosts pass on can belong to one service only.
+/// Checks that each ingress port belongs to only one service.
 fn shared_ports(
     name: &ServiceName,
     spec: &ServiceSpec,
@@ -141,24 +140,22 @@ fn shared_ports(
                 ports.map_or(entry.key_place, |ports| ports.key_place),
                 &path.key("ports"),
                 format!(
-                    "`{other}` and `{name}` both publish the hosts' port {}/{}",
+                    "`{other}` and `{name}` both publish host port {}/{}",
                     port.published.unwrap_or_default(),
                     port.protocol.as_str()
                 ),
             )
-            .hint(
-                "a port that is published on the hosts belongs to one service: choose another port for one of the two",
-            ),
+            .hint("a published port can belong to only one service: choose another port for one of the two"),
         );
     }
 }
 
-/// The option that Docker's drivers take for the size of packets.
+/// Docker's driver option for the MTU.
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 
-/// The option by which Docker's overlay networks are encrypted.
+/// Docker's driver option for encrypting an overlay network.
 const ENCRYPTED_OPTION: &str = "encrypted";
-/// The same as a key of the network.
+/// The equivalent network key.
 const ENCRYPTED_KEY: &str = "x-stack-encrypted";
 
 fn network(fields: &Fields<'_>, journal: &mut Journal) -> NetworkSpec {
@@ -169,9 +166,11 @@ fn network(fields: &Fields<'_>, journal: &mut Journal) -> NetworkSpec {
                 Some(meant) => format!("did you mean `{meant}`?"),
                 None if driver == "host" || driver == "none" => format!("give the service `network_mode: {driver}`"),
                 None if driver == "macvlan" || driver == "ipvlan" => {
-                    "leave it out: a network of a stack joins all hosts that run tasks on it, and one of a link of a host is that host's own, made there with `docker network create`".to_owned()
+                    "omit it: a stack network spans all hosts that run its tasks; a network on a host interface is \
+                     local to that host and is created there with `docker network create`"
+                        .to_owned()
                 }
-                None => "leave it out: a network of a stack joins all hosts that run tasks on it".to_owned(),
+                None => "omit it: a stack network spans all hosts that run its tasks".to_owned(),
             };
             unknown_driver(fields, "network", hint, journal);
         }
@@ -197,7 +196,7 @@ fn network(fields: &Fields<'_>, journal: &mut Journal) -> NetworkSpec {
     }
 }
 
-/// Whether it is without IPv4, and whether it has IPv6.
+/// Returns whether IPv4 is disabled and whether IPv6 is enabled.
 fn families(fields: &Fields<'_>, subnets: &[IpNet], journal: &mut Journal) -> (bool, bool) {
     let without_ipv4 = fields.boolean("enable_ipv4", journal) == Some(false);
     let ipv6 = fields.boolean("enable_ipv6", journal).unwrap_or(false);
@@ -207,21 +206,21 @@ fn families(fields: &Fields<'_>, subnets: &[IpNet], journal: &mut Journal) -> (b
     };
     if without_ipv4 && !ipv6 {
         conflict(
-            "a network without IPv4 needs IPv6: `enable_ipv4: false` stands without `enable_ipv6: true`".to_owned(),
-            "add `enable_ipv6: true`, or leave `enable_ipv4` out",
+            "a network without IPv4 needs IPv6: `enable_ipv4: false` requires `enable_ipv6: true`".to_owned(),
+            "add `enable_ipv6: true`, or remove `enable_ipv4`",
         );
     }
     if let Some(subnet) = subnets.iter().find(|subnet| without_ipv4 && subnet.addr().is_ipv4()) {
         conflict(
             format!("`enable_ipv4: false` and the subnet {subnet} contradict each other"),
-            "leave one of the two out",
+            "remove one of the two",
         );
     }
     (without_ipv4, ipv6)
 }
 
-/// Whether what is sent between hosts is encrypted: by our own key, or by the option of Docker's overlay networks, for which
-/// it is enough to be there. `None`: as the cluster does it.
+/// Whether traffic between hosts is encrypted, from `x-stack-encrypted` or Docker's overlay option, whose mere presence
+/// enables it. `None` means the cluster's default.
 fn encryption(fields: &Fields<'_>, journal: &mut Journal) -> Option<bool> {
     let own = fields.boolean(ENCRYPTED_KEY, journal);
     let options = fields.fields("driver_opts");
@@ -239,7 +238,7 @@ fn encryption(fields: &Fields<'_>, journal: &mut Journal) -> Option<bool> {
                 Code::Conflict,
                 node.place,
                 &path,
-                format!("`{path}` says `{option}` where `{ENCRYPTED_KEY}` says `{own}`"),
+                format!("`{path}` is `{option}`, but `{ENCRYPTED_KEY}` is `{own}`"),
             )
             .hint("keep one of the two"),
         );
@@ -247,9 +246,9 @@ fn encryption(fields: &Fields<'_>, journal: &mut Journal) -> Option<bool> {
     own.or(option)
 }
 
-/// Options of Docker's drivers that say what holds for every network of a stack, each with what it may say.
+/// Docker driver options that are accepted only with the values that every stack network already has.
 const HOLDING_OPTIONS: [(&str, &[&str]); 7] = [
-    // Where IPv6 is wanted the key `enable_ipv6` says so.
+    // IPv6 is enabled with the `enable_ipv6` key instead.
     ("com.docker.network.enable_ipv6", &["false", "0"]),
     ("com.docker.network.bridge.enable_icc", &["true", "1"]),
     ("com.docker.network.bridge.enable_ip_masquerade", &["true", "1"]),
@@ -259,14 +258,24 @@ const HOLDING_OPTIONS: [(&str, &[&str]); 7] = [
     ("com.docker.network.bridge.default_bridge", &["false", "0"]),
 ];
 
-/// Options that have no meaning between hosts, and why.
+/// Options that do not apply to overlay networks, each with a hint.
 const MEANINGLESS_OPTIONS: [(&str, &str); 3] = [
-    ("parent", "leave it out: it is of macvlan and ipvlan, which are made on one host with `docker network create`"),
-    ("macvlan_mode", "leave it out: it is of macvlan, which is made on one host with `docker network create`"),
-    ("ipvlan_mode", "leave it out: it is of ipvlan, which is made on one host with `docker network create`"),
+    (
+        "parent",
+        "omit it: it applies to macvlan and ipvlan networks, which are created on one host with `docker network \
+         create`",
+    ),
+    (
+        "macvlan_mode",
+        "omit it: it applies to macvlan networks, which are created on one host with `docker network create`",
+    ),
+    (
+        "ipvlan_mode",
+        "omit it: it applies to ipvlan networks, which are created on one host with `docker network create`",
+    ),
 ];
 
-/// An option that is none of ours: it holds anyway, or is refused.
+/// Checks any other option: it either matches the fixed behaviour or is rejected.
 fn other_option(key: &str, entry: &Entry, path: &Path<'_>, journal: &mut Journal) {
     let holding = HOLDING_OPTIONS.iter().find(|(name, _)| *name == key);
     let text = entry.node.scalar_text().unwrap_or_default();
@@ -274,10 +283,10 @@ fn other_option(key: &str, entry: &Entry, path: &Path<'_>, journal: &mut Journal
         return;
     }
     let refuse = |code, problem| Problem::new(code, entry.key_place, path, problem);
-    let refused = || format!("the network option `{key}` has no meaning on a network that joins hosts");
+    let refused = || format!("the network option `{key}` does not apply to an overlay network");
     journal.push(if key == "com.docker.network.bridge.name" {
         refuse(Code::Noted, format!("`{key}` has no effect: hosts choose the names of their bridges"))
-            .hint("firewall rules of the host that name this interface do not apply")
+            .hint("host firewall rules that refer to this interface do not apply")
     } else if let Some((_, reason)) = MEANINGLESS_OPTIONS.iter().find(|(name, _)| *name == key) {
         refuse(Code::Refused, refused()).hint(*reason)
     } else if let Some((_, values)) = holding {
@@ -286,17 +295,17 @@ fn other_option(key: &str, entry: &Entry, path: &Path<'_>, journal: &mut Journal
             Code::NotSupportedYet,
             format!("the network option `{key}` with {} is not supported yet", entry.node.quoted()),
         )
-        .hint(format!("leave it out, which means `{value}`; or `internal: true` keeps the network from the outside"))
+        .hint(format!("omit it, which means `{value}`; or use `internal: true` to restrict external access"))
     } else {
         let problem = refuse(Code::NotSupportedYet, format!("the network option `{key}` is not supported yet"));
         match did_you_mean(key, [MTU_OPTION, ENCRYPTED_OPTION]) {
             Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
-            None => problem.hint(format!("leave it out; there are `{MTU_OPTION}` and `{ENCRYPTED_OPTION}`")),
+            None => problem.hint(format!("omit it; the supported options are `{MTU_OPTION}` and `{ENCRYPTED_OPTION}`")),
         }
     });
 }
 
-/// The size of its packets: beside encryption the only option that changes something of a network between hosts.
+/// Parses the driver options and returns the MTU, the only option besides encryption that affects an overlay network.
 fn network_options(fields: &Fields<'_>, journal: &mut Journal) -> Option<u32> {
     let options = fields.fields("driver_opts");
     let known = |key: &str| key == MTU_OPTION || key == ENCRYPTED_OPTION;
@@ -314,13 +323,13 @@ fn network_options(fields: &Fields<'_>, journal: &mut Journal) -> Option<u32> {
                 &options.path.key(MTU_OPTION),
                 format!("{} is out of range", node.map(Node::quoted).unwrap_or_default()),
             )
-            .hint("the MTU is from 1280 to 65535 bytes; by default, the largest that the hosts support"),
+            .hint("the MTU must be from 1280 to 65535 bytes; the default is the largest that the hosts support"),
         );
     }
     mtu.filter(|_| fits)
 }
 
-/// At most one of each family.
+/// Parses the subnets, at most one per address family.
 fn subnets(fields: &Fields<'_>, journal: &mut Journal) -> Vec<IpNet> {
     let ipam = fields.fields("ipam");
     if let Some(driver) = ipam.text("driver", journal).filter(|driver| !driver.is_empty() && driver != "default") {
@@ -329,9 +338,9 @@ fn subnets(fields: &Fields<'_>, journal: &mut Journal) -> Vec<IpNet> {
                 Code::NotSupportedYet,
                 ipam.key_place("driver"),
                 &ipam.path.key("driver"),
-                format!("the address driver `{driver}` is not supported yet"),
+                format!("the IPAM driver `{driver}` is not supported yet"),
             )
-            .hint("leave it out: the cluster gives out addresses"),
+            .hint("omit it: the cluster allocates addresses"),
         );
     }
     let mut subnets: Vec<IpNet> = Vec::new();
@@ -347,9 +356,12 @@ fn subnets(fields: &Fields<'_>, journal: &mut Journal) -> Vec<IpNet> {
                     Code::NotSupportedYet,
                     config.key_place("subnet"),
                     &config.path.key("subnet"),
-                    "a second subnet of one family is not supported yet",
+                    "a second subnet of the same address family is not supported yet",
                 )
-                .hint("give the network one larger subnet: a number of an address stands for one place in each family"),
+                .hint(
+                    "give the network one larger subnet: each member has the same offset in the IPv4 and the IPv6 \
+                     subnet",
+                ),
             );
             continue;
         }
@@ -374,7 +386,7 @@ fn unknown_driver(fields: &Fields<'_>, noun: &str, hint: String, journal: &mut J
 fn volume(fields: &Fields<'_>, journal: &mut Journal) -> VolumeSpec {
     let external = fields.boolean("external", journal).unwrap_or(false);
     let name = fields.text("name", journal).filter(|name| !name.is_empty());
-    // An external volume is known outside by its own name, not by STACK_KEY.
+    // An external volume's name defaults to its key, not to STACK_KEY.
     let name = match (name, &fields.path) {
         (None, Path::Key(_, key)) if external => Some((*key).to_owned()),
         (name, _) => name,
@@ -402,7 +414,7 @@ fn volume(fields: &Fields<'_>, journal: &mut Journal) -> VolumeSpec {
     }
 }
 
-/// What is mounted in place of a directory of the host, in the words of Docker's `local` driver.
+/// Parses the mount options of Docker's `local` driver, which replace the default host directory.
 fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String, String> {
     const KNOWN: [&str; 3] = ["type", "device", "o"];
     let options = fields.pairs("driver_opts", journal);
@@ -416,15 +428,15 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
             "size" => refuse(
                 key,
                 Code::Refused,
-                "the option `size` is refused: a directory of a host has no size of its own".to_owned(),
+                "the option `size` is not supported: a host directory has no size limit".to_owned(),
                 "use `type: tmpfs` with `o: size=64m`, or mount storage of that size on the hosts".to_owned(),
             ),
             _ => refuse(
                 key,
                 Code::NotAllowed,
-                format!("`{named}` is not an option of volumes"),
+                format!("`{named}` is not a valid volume option"),
                 did_you_mean(key, KNOWN).map_or_else(
-                    || "known are `type`, `device` and `o`, as for mount(8)".to_owned(),
+                    || "valid options are `type`, `device` and `o`, as in mount(8)".to_owned(),
                     |meant| format!("did you mean `{meant}`?"),
                 ),
             ),
@@ -440,7 +452,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
             refuse(
                 key,
                 Code::MissingKey,
-                format!("these options mount nothing without `{key}`"),
+                format!("these options require `{key}`"),
                 "write, for example, `{type: nfs, device: \":/srv/data\", o: \"addr=192.0.2.7\"}`".to_owned(),
             );
         }
@@ -449,8 +461,8 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
         refuse(
             "device",
             Code::NotAbsolute,
-            "the device of a bind is not an absolute path".to_owned(),
-            "write a path that is on every host".to_owned(),
+            "the device of a bind mount must be an absolute path".to_owned(),
+            "write a path that exists on every host".to_owned(),
         );
     }
     options

@@ -1,4 +1,4 @@
-//! Pure. The file systems of a container: `volumes` and `tmpfs`.
+//! Pure. A container's mounts: `volumes` and `tmpfs`.
 
 use stack_model::spec::{Mount, MountSource, Relabel};
 
@@ -37,18 +37,18 @@ pub(super) fn mounts(fields: &Fields<'_>, context: &Context<'_>, journal: &mut J
 fn target(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Option<String> {
     let Some(written) = fields.node("target") else {
         journal.push(
-            Problem::new(Code::MissingKey, node.place, &fields.path, "a volume of a service needs the key `target`")
+            Problem::new(Code::MissingKey, node.place, &fields.path, "a service volume needs the key `target`")
                 .hint("add `target:` with the path in the container"),
         );
         return None;
     };
     let text = fields.text("target", journal)?;
     let problem = if !text.starts_with('/') {
-        Some((Code::NotAbsolute, "is not an absolute path", "a path in the container begins with `/`"))
+        Some((Code::NotAbsolute, "is not an absolute path", "a path in the container must start with `/`"))
     } else if text.split('/').any(|part| part == "..") {
-        Some((Code::BadValue, "leaves the directory that it names", "write the path without `..`"))
+        Some((Code::BadValue, "escapes its directory", "write the path without `..`"))
     } else if text == "/" {
-        Some((Code::BadValue, "is the root of the container itself", "mount it at a directory, such as `/data`"))
+        Some((Code::BadValue, "is the container's root directory", "mount it at a directory, such as `/data`"))
     } else {
         None
     };
@@ -80,7 +80,7 @@ fn mount(fields: &Fields<'_>, node: &Node, context: &Context<'_>, journal: &mut 
                         Code::Conflict,
                         fields.key_place("source"),
                         &fields.path.key("source"),
-                        "a file system in memory has no `source`",
+                        "a tmpfs mount cannot have a `source`",
                     )
                     .hint("remove it"),
                 );
@@ -93,13 +93,17 @@ fn mount(fields: &Fields<'_>, node: &Node, context: &Context<'_>, journal: &mut 
         }
         other => {
             let (code, word, hint) = match other {
-                "npipe" => (Code::Refused, "is refused: it applies to Windows containers", "remove it"),
+                "npipe" => (Code::Refused, "is not supported: it applies to Windows containers", "remove it"),
                 "cluster" => (
                     Code::Refused,
-                    "is refused: hosts drive no CSI storage",
+                    "is not supported: hosts have no CSI drivers",
                     "mount the storage on the hosts and give its absolute path with `type: bind`",
                 ),
-                _ => (Code::NotAllowed, "is no type of a mount", "known are `bind`, `volume`, `tmpfs` and `image`"),
+                _ => (
+                    Code::NotAllowed,
+                    "is not a valid mount type",
+                    "valid types are `bind`, `volume`, `tmpfs` and `image`",
+                ),
             };
             journal.push(
                 Problem::new(code, kind.place, &fields.path.key("type"), format!("`type: {other}` {word}")).hint(hint),
@@ -116,7 +120,7 @@ fn mount(fields: &Fields<'_>, node: &Node, context: &Context<'_>, journal: &mut 
                     Code::Conflict,
                     fields.key_place(options),
                     &fields.path.key(options),
-                    format!("`{options}` says something about a mount whose `type` is `{kind}`"),
+                    format!("`{options}` options do not apply to a mount whose `type` is `{kind}`"),
                 )
                 .hint(format!("remove it, or write `type: {options}`")),
             );
@@ -141,13 +145,10 @@ fn bind(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> Op
                 Code::RelativeBind,
                 written.place,
                 &path,
-                format!(
-                    "{} is no readable file or directory of this computer, so it cannot be shipped",
-                    written.quoted()
-                ),
+                format!("{} is not a readable local file or directory, so it cannot be shipped", written.quoted()),
             )
             .hint(format!(
-                "use a named volume for data, or an absolute path for something that is on every host{here}"
+                "use a named volume for data, or an absolute path for something that exists on every host{here}"
             )),
         );
         return None;
@@ -164,10 +165,10 @@ fn bind(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> Op
                 node.place,
                 &options.path.key("recursive"),
                 format!(
-                    "`recursive: {word}` is about what is mounted below something read-only, and this mount is not"
+                    "`recursive: {word}` applies only to submounts of a read-only mount, and this mount is writable"
                 ),
             )
-            .hint("add `read_only: true`, or leave it out"),
+            .hint("add `read_only: true`, or remove it"),
         );
     }
     let propagation = options.text("propagation", journal).filter(|propagation| !propagation.is_empty());
@@ -182,7 +183,7 @@ fn bind(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> Op
         create_host_path: options.boolean("create_host_path", journal).unwrap_or(true),
         propagation,
         non_recursive: word == Some("disabled"),
-        // All that is below something read-only is read-only too, unless this is said.
+        // By default, submounts of a read-only mount are also read-only.
         writable_below: word == Some("writable"),
         relabel: match options.text("selinux", journal).as_deref() {
             Some("z") => Some(Relabel::Shared),
@@ -211,7 +212,7 @@ fn named(fields: &Fields<'_>, journal: &mut Journal) -> Option<MountSource> {
     Some(MountSource::Volume { name, no_copy: options.boolean("nocopy", journal).unwrap_or(false), subpath, labels })
 }
 
-/// The files of another image.
+/// Parses an image mount.
 fn image(fields: &Fields<'_>, journal: &mut Journal) -> Option<MountSource> {
     if fields.node("source").is_none() {
         journal.push(
@@ -219,7 +220,7 @@ fn image(fields: &Fields<'_>, journal: &mut Journal) -> Option<MountSource> {
                 Code::MissingKey,
                 fields.key_place("type"),
                 &fields.path,
-                "a mount of an image needs the key `source`",
+                "an image mount needs the key `source`",
             )
             .hint("add `source:` with the name of the image, such as `busybox:1.37`"),
         );
@@ -230,8 +231,8 @@ fn image(fields: &Fields<'_>, journal: &mut Journal) -> Option<MountSource> {
     Some(MountSource::Image { image, subpath })
 }
 
-/// The path within a volume or image. The outer `None`: it leaves that.
-#[expect(clippy::option_option, reason = "the inner one is a path that was not given")]
+/// The path within a volume or image. The outer `None` means that the path escapes it.
+#[expect(clippy::option_option, reason = "the inner `None` means that no path was given")]
 fn subpath(options: &Fields<'_>, of: &str, journal: &mut Journal) -> Option<Option<String>> {
     let subpath = options.text("subpath", journal).filter(|subpath| !subpath.is_empty());
     if let (Some(subpath), Some(node)) = (&subpath, options.node("subpath"))
@@ -242,7 +243,7 @@ fn subpath(options: &Fields<'_>, of: &str, journal: &mut Journal) -> Option<Opti
                 Code::BadValue,
                 node.place,
                 &options.path.key("subpath"),
-                format!("the subpath {} leaves the {of}", node.quoted()),
+                format!("the subpath {} escapes the {of}", node.quoted()),
             )
             .hint("write a relative path without `..`"),
         );
@@ -251,7 +252,7 @@ fn subpath(options: &Fields<'_>, of: &str, journal: &mut Journal) -> Option<Opti
     Some(subpath)
 }
 
-/// Permissions: YAML has read `0755` as octal; a text is octal too.
+/// Parses permissions. YAML has already read `0755` as octal; a string is also parsed as octal.
 pub(super) fn mode(node: &Node, path: &Path<'_>, journal: &mut Journal) -> Option<u32> {
     let value = match &node.value {
         Value::Text(text) => u32::from_str_radix(text.trim_start_matches("0o"), 8).ok(),
@@ -268,7 +269,7 @@ pub(super) fn mode(node: &Node, path: &Path<'_>, journal: &mut Journal) -> Optio
     value
 }
 
-/// `/run:size=64m,mode=1777`.
+/// Parses a short-form tmpfs such as `/run:size=64m,mode=1777`.
 fn short_tmpfs(text: &str, node: &Node, path: &Path<'_>, journal: &mut Journal) -> Option<Mount> {
     let (target, options) = text.split_once(':').unwrap_or((text, ""));
     if !target.starts_with('/') {
@@ -277,7 +278,7 @@ fn short_tmpfs(text: &str, node: &Node, path: &Path<'_>, journal: &mut Journal) 
                 Code::NotAbsolute,
                 node.place,
                 path,
-                format!("{} does not begin with an absolute path", node.quoted()),
+                format!("{} does not start with an absolute path", node.quoted()),
             )
             .hint("write `/run` or `/run:size=64m`"),
         );
@@ -304,7 +305,7 @@ fn short_tmpfs(text: &str, node: &Node, path: &Path<'_>, journal: &mut Journal) 
                 mount.read_only = true;
                 true
             }
-            // What every such file system has.
+            // These are the defaults for every tmpfs.
             "rw" | "nosuid" | "nodev" | "noexec" | "defaults" => true,
             "exec" | "suid" | "dev" | "noatime" | "nodiratime" | "strictatime" | "relatime" if value.is_empty() => {
                 kept.push(option.to_owned());
@@ -326,9 +327,12 @@ fn short_tmpfs(text: &str, node: &Node, path: &Path<'_>, journal: &mut Journal) 
                     Code::NotAllowed,
                     node.place,
                     path,
-                    format!("an option of {} is not one of a file system in memory", node.quoted()),
+                    format!("{} has an invalid tmpfs option", node.quoted()),
                 )
-                .hint("known are `size=64m`, `mode=1777`, `uid=1000`, `gid=1000`, `exec`, `suid`, `dev`, `ro`, `rw`, `noatime`, `nr_inodes=N`"),
+                .hint(
+                    "valid options are `size=64m`, `mode=1777`, `uid=1000`, `gid=1000`, `exec`, `suid`, `dev`, \
+                     `ro`, `rw`, `noatime`, `nr_inodes=N`",
+                ),
             );
         }
     }

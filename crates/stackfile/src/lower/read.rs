@@ -13,7 +13,7 @@ use stack_units::duration;
 pub(crate) struct Fields<'a> {
     pub mapping: Option<&'a Mapping>,
     pub path: Path<'a>,
-    /// The place of the mapping, for what is missing in it.
+    /// The mapping's span, used to report missing keys.
     pub place: Place,
 }
 
@@ -22,22 +22,22 @@ impl<'a> Fields<'a> {
         Self { mapping: node.as_mapping(), path, place: node.place }
     }
 
-    /// The value of a key; an empty value is none.
+    /// The value of a key. Null counts as absent.
     pub fn node(&self, key: &str) -> Option<&'a Node> {
         self.mapping?.get(key).map(|entry| &entry.node).filter(|node| !node.is_null())
     }
 
-    /// The same, where an empty text is no value either: `platform: ${PLATFORM:-}`.
+    /// Like `node`, but an empty string also counts as absent, as in `platform: ${PLATFORM:-}`.
     pub fn given(&self, key: &str) -> Option<&'a Node> {
         self.node(key).filter(|node| node.as_text() != Some(""))
     }
 
-    /// The place of a key.
+    /// The span of a key.
     pub fn key_place(&self, key: &str) -> Place {
         self.mapping.and_then(|mapping| mapping.get(key)).map_or(self.place, |entry| entry.key_place)
     }
 
-    /// The mapping that is the value of a key.
+    /// The nested mapping under a key.
     pub fn fields<'b>(&'b self, key: &'b str) -> Fields<'b> {
         let node = self.node(key);
         Fields {
@@ -56,7 +56,7 @@ impl<'a> Fields<'a> {
         text(node, &self.path.key(key), journal)
     }
 
-    /// A value that is written as a text of its own form; `what` names the form, with an example.
+    /// Parses a string value with `FromStr`. `what` describes the expected format, with an example.
     pub fn parsed<T: std::str::FromStr>(&self, key: &str, what: &str, journal: &mut Journal) -> Option<T> {
         let node = self.given(key)?;
         let path = self.path.key(key);
@@ -76,12 +76,12 @@ impl<'a> Fields<'a> {
         value
     }
 
-    /// A whole number from `least` to `most`.
+    /// An integer in `least..=most`.
     pub fn integer(&self, key: &str, least: i64, most: i64, journal: &mut Journal) -> Option<i64> {
         let node = self.node(key)?;
         let path = self.path.key(key);
         let Some(value) = as_integer(node) else {
-            wrong(node, &path, "a whole number", journal);
+            wrong(node, &path, "an integer", journal);
             return None;
         };
         if (least..=most).contains(&value) {
@@ -93,12 +93,12 @@ impl<'a> Fields<'a> {
         };
         journal.push(
             Problem::new(Code::OutOfRange, node.place, &path, format!("{} is out of range", node.quoted()))
-                .hint(format!("`{key}` is {range}")),
+                .hint(format!("`{key}` must be {range}")),
         );
         None
     }
 
-    /// A whole number from 0.
+    /// A non-negative integer.
     pub fn count(&self, key: &str, journal: &mut Journal) -> Option<u32> {
         self.integer(key, 0, i64::from(u32::MAX), journal).and_then(|value| u32::try_from(value).ok())
     }
@@ -112,7 +112,7 @@ impl<'a> Fields<'a> {
         value
     }
 
-    /// A size in bytes, not negative.
+    /// A non-negative size in bytes.
     pub fn size(&self, key: &str, journal: &mut Journal) -> Option<u64> {
         let node = self.node(key)?;
         let path = self.path.key(key);
@@ -142,7 +142,7 @@ impl<'a> Fields<'a> {
         if size.is_none() {
             journal.push(
                 Problem::new(Code::OutOfRange, node.place, &path, format!("{} is negative", node.quoted()))
-                    .hint("leave the key out for no limit"),
+                    .hint("omit the key for no limit"),
             );
         }
         size
@@ -172,18 +172,18 @@ impl<'a> Fields<'a> {
         }
     }
 
-    /// A list of texts.
+    /// A list of strings.
     pub fn texts(&self, key: &str, journal: &mut Journal) -> Option<Vec<String>> {
         let node = self.node(key)?;
         let path = self.path.key(key);
         let Some(items) = node.as_sequence() else {
-            wrong(node, &path, "a list of texts", journal);
+            wrong(node, &path, "a list of strings", journal);
             return None;
         };
         Some(items.iter().enumerate().filter_map(|(index, item)| text(item, &path.index(index), journal)).collect())
     }
 
-    /// A mapping from texts to texts.
+    /// A mapping from strings to strings.
     pub fn pairs(&self, key: &str, journal: &mut Journal) -> std::collections::BTreeMap<String, String> {
         let fields = self.fields(key);
         let mut pairs = std::collections::BTreeMap::new();
@@ -198,17 +198,17 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// A scalar as text.
+/// A scalar as a string.
 pub(crate) fn text(node: &Node, path: &Path<'_>, journal: &mut Journal) -> Option<String> {
     let value = node.scalar_text();
     match &value {
-        None => wrong(node, path, "a text", journal),
+        None => wrong(node, path, "a string", journal),
         Some(text) if text.contains('\0') => {
             journal.push(Problem::new(
                 Code::BadValue,
                 node.place,
                 path,
-                "the text has a NUL character, which no program can be given",
+                "the string contains a NUL character, which cannot be passed to a process",
             ));
             return None;
         }
@@ -222,6 +222,6 @@ fn wrong(node: &Node, path: &Path<'_>, expected: &str, journal: &mut Journal) {
         Code::WrongType,
         node.place,
         path,
-        format!("`{path}` takes {expected}, and this is {}", node.described()),
+        format!("`{path}` takes {expected}, but this is {}", node.described()),
     ));
 }

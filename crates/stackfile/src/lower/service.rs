@@ -18,7 +18,7 @@ use crate::diagnostic::{Journal, Path, Problem, did_you_mean};
 use crate::short::port;
 use crate::tree::{Entry, Node};
 
-/// One service; `None` when it cannot be, which the journal says.
+/// Lowers one service. Returns `None` on errors, which are reported in the journal.
 pub(super) fn service(
     entry: &Entry,
     path: Path<'_>,
@@ -65,7 +65,7 @@ pub(super) fn service(
     })
 }
 
-/// Published ports of a container that is on no network of its own.
+/// Checks the published ports of a container with `network_mode: host` or `none`.
 fn without_networks(fields: &Fields<'_>, mode: NetworkMode, ports: &mut Vec<PublishedPort>, journal: &mut Journal) {
     if ports.is_empty() {
         return;
@@ -73,7 +73,7 @@ fn without_networks(fields: &Fields<'_>, mode: NetworkMode, ports: &mut Vec<Publ
     ports.clear();
     let (place, path) = (fields.key_place("ports"), fields.path.key("ports"));
     journal.push(if mode == NetworkMode::Host {
-        let text = "`ports` has no effect with `network_mode: host`: the container has all ports of its host";
+        let text = "`ports` has no effect with `network_mode: host`: the container uses its host's ports directly";
         Problem::new(Code::Noted, place, &path, text)
     } else {
         let text = "`ports` cannot be used together with `network_mode: none`";
@@ -81,7 +81,7 @@ fn without_networks(fields: &Fields<'_>, mode: NetworkMode, ports: &mut Vec<Publ
     });
 }
 
-/// Reports a text that is none of the choices, with the nearest one.
+/// Reports a value that is not one of the choices, and suggests the closest one.
 pub(super) fn not_allowed(node: &Node, path: &Path<'_>, choices: &[&str], journal: &mut Journal) {
     let problem = Problem::new(
         Code::NotAllowed,
@@ -134,7 +134,7 @@ fn mode(fields: &Fields<'_>, deploy: &Fields<'_>, journal: &mut Journal) -> Serv
                 &fields.path.key("scale"),
                 format!("`scale` is {scale} and `deploy.replicas` is {replicas}"),
             )
-            .hint("keep `deploy.replicas` alone"),
+            .hint("keep only `deploy.replicas`"),
         );
     }
     let replicated = ServiceMode::Replicated { replicas: replicas.or(scale).unwrap_or(1) };
@@ -171,10 +171,10 @@ fn mode(fields: &Fields<'_>, deploy: &Fields<'_>, journal: &mut Journal) -> Serv
     }
 }
 
-/// The key for the number of tasks of a job that run at once. The Compose Specification has none.
+/// The key that limits a job's concurrent tasks. The Compose Specification has no equivalent.
 const MAX_CONCURRENT: &str = "x-stack-max-concurrent";
 
-/// What differs for a job: its tasks end, and are not replaced in turn.
+/// Applies the rules for jobs, whose tasks exit and get no rolling update.
 fn job(
     service: &Fields<'_>,
     deploy: &Fields<'_>,
@@ -205,13 +205,13 @@ fn job(
     let (holder, key, once) =
         if policy.mapping.is_some() { (&policy, "condition", "none") } else { (service, "restart", "\"no\"") };
     if let Some(node) = holder.given(key) {
-        let text = format!("a job ends, and {} would start it again for ever", node.quoted());
+        let text = format!("a job must finish, but {} would restart it forever", node.quoted());
         let problem = Problem::new(Code::Conflict, node.place, &holder.path.key(key), text);
         journal.push(problem.hint(format!("write `on-failure`, or `{once}` for a single attempt")));
     }
 }
 
-/// What constraints can be about.
+/// The attributes that constraints can test.
 const ATTRIBUTES: [&str; 6] =
     ["node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch"];
 
@@ -248,7 +248,7 @@ fn placement(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
                     Code::BadValue,
                     node.place,
                     &service.path.key("platform"),
-                    format!("{} is not a platform that hosts can have", node.quoted()),
+                    format!("{} is not a supported platform", node.quoted()),
                 )
                 .hint("write `linux/amd64` or `linux/arm64`"),
             ),
@@ -268,14 +268,14 @@ fn placement(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
                         Code::BadConstraint,
                         node.place,
                         &preference.path.key("spread"),
-                        format!("{} is not an attribute of hosts", node.quoted()),
+                        format!("{} is not a node attribute", node.quoted()),
                     )
                     .hint("write `node.labels.zone`, with a label that the hosts have"),
                 );
             }
         }
     }
-    // 0 is any number, as for Swarm.
+    // 0 means unlimited, as in Swarm.
     let max = fields.count("max_replicas_per_node", journal).filter(|most| *most > 0);
     Placement { constraints, spread, max_replicas_per_node: max, platforms: Vec::new() }
 }
@@ -287,7 +287,7 @@ fn is_attribute(text: &str) -> bool {
         })
 }
 
-/// An attribute as constraints have it. Swarm does not regard the case of its letters, but for the key of a label.
+/// Normalizes an attribute name. As in Swarm, it is case-insensitive except for label keys.
 fn attribute_name(text: &str) -> String {
     let lower = text.to_ascii_lowercase();
     let label = ["node.labels.", "engine.labels."].into_iter().find(|prefix| lower.starts_with(prefix));
@@ -310,7 +310,7 @@ fn constraint(text: &str) -> Option<Constraint> {
         return None;
     }
     let lower = value.to_ascii_lowercase();
-    // Swarm's words for the same things.
+    // Accept Swarm's synonyms.
     let value = match (attribute, lower.as_str()) {
         ("node.role", "manager") => "controller",
         ("node.platform.arch", arch) => architecture(arch),
@@ -319,7 +319,7 @@ fn constraint(text: &str) -> Option<Constraint> {
     Some(Constraint { attribute: attribute.to_owned(), equal, value: value.to_owned() })
 }
 
-/// The name that OCI images have for what the kernel may call otherwise.
+/// Maps a kernel architecture name to its OCI name.
 fn architecture(name: &str) -> &str {
     match name {
         "x86_64" | "x86-64" => "amd64",
@@ -346,7 +346,7 @@ fn equal(attribute: &str, value: &str) -> Constraint {
     Constraint { attribute: attribute.to_owned(), equal: true, value: value.to_owned() }
 }
 
-/// Docker's least limit of memory, in bytes.
+/// Docker's minimum memory limit, in bytes.
 const LEAST_MEMORY: u64 = 6 * 1024 * 1024;
 
 fn resources(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -> Resources {
@@ -371,7 +371,7 @@ fn resources(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
                 Code::OutOfRange,
                 holder.key_place(key),
                 &holder.path.key(key),
-                "a limit below 6 MiB of memory lets no container start",
+                "a container cannot start with a memory limit below 6 MiB",
             )
             .hint("a number without a unit is bytes: write `64m` for 64 MiB"),
         );
@@ -410,7 +410,7 @@ fn resources(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
                     Code::Conflict,
                     holder.key_place(key),
                     &holder.path.key(key),
-                    format!("more `{key}` is reserved than the limit allows to be used"),
+                    format!("the `{key}` reservation exceeds the limit"),
                 )
                 .hint("lower the reservation or raise the limit"),
             );
@@ -425,7 +425,7 @@ fn resources(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
     }
 }
 
-/// One of two keys that mean the same; both may be there if they agree.
+/// Reads one of two equivalent keys. Both may be set if they agree.
 fn either(
     first: (Option<u64>, &Fields<'_>, &str),
     second: (Option<u64>, &Fields<'_>, &str),
@@ -440,15 +440,15 @@ fn either(
                 Code::Conflict,
                 second.1.key_place(second.2),
                 &second.1.path.key(second.2),
-                format!("`{}` and `{first_path}` mean the same and differ", second.2),
+                format!("`{}` and `{first_path}` are equivalent but have different values", second.2),
             )
-            .hint(format!("keep `{first_path}` alone")),
+            .hint(format!("keep only `{first_path}`")),
         );
     }
     first.0.or(second.0)
 }
 
-/// Thousandths of a processor, rounded up, so that no reservation vanishes.
+/// Parses CPUs as millicores, rounding up so that a small reservation does not become 0.
 fn cpus(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Option<u64> {
     let value = fields.number(key, journal)?;
     if (0.0..=100_000.0).contains(&value) {
@@ -461,14 +461,14 @@ fn cpus(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Option<u64> {
             Code::OutOfRange,
             node.place,
             &fields.path.key(key),
-            format!("{} processors are out of range", node.quoted()),
+            format!("{} CPUs is out of range", node.quoted()),
         )
         .hint("write a number from 0 to 100000, such as `0.5`"),
     );
     None
 }
 
-/// `cpu_quota` in each `cpu_period` as thousandths of a processor.
+/// Converts `cpu_quota` per `cpu_period` to millicores.
 fn quota(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
     let period = fields.integer("cpu_period", 0, 1_000_000, journal).filter(|period| *period > 0);
     let quota = fields.integer("cpu_quota", -1, i64::from(u32::MAX), journal);
@@ -478,9 +478,9 @@ fn quota(fields: &Fields<'_>, journal: &mut Journal) -> Option<u64> {
                 Code::MissingKey,
                 fields.key_place("cpu_period"),
                 &fields.path.key("cpu_period"),
-                "`cpu_period` does nothing without `cpu_quota`",
+                "`cpu_period` has no effect without `cpu_quota`",
             )
-            .hint("use `cpus` in place of both"),
+            .hint("use `cpus` instead of both"),
         );
     }
     let quota = u64::try_from(quota?).ok().filter(|quota| *quota > 0)?;
@@ -523,13 +523,13 @@ fn restart(service: &Fields<'_>, deploy: &Fields<'_>, journal: &mut Journal) -> 
     if fields.mapping.is_none() {
         return policy;
     }
-    // `deploy.restart_policy` is the more exact one and wins as a whole, as the specification says.
+    // `deploy.restart_policy` is more specific and overrides `restart` entirely, per the specification.
     let mut policy = RestartPolicy::default();
     if let Some(node) = fields.node("condition") {
         match node.as_text() {
             Some("none") => policy.condition = RestartCondition::None,
             Some("on-failure") => policy.condition = RestartCondition::OnFailure,
-            // Words of `restart`, which Docker Compose takes here too.
+            // Docker Compose also accepts the values of `restart` here.
             Some("any" | "always" | "unless-stopped") => policy.condition = RestartCondition::Any,
             _ => not_allowed(node, &fields.path.key("condition"), &["none", "on-failure", "any"], journal),
         }
@@ -540,7 +540,7 @@ fn restart(service: &Fields<'_>, deploy: &Fields<'_>, journal: &mut Journal) -> 
     policy
 }
 
-/// How tasks are replaced; `actions` are what can be done when too many new ones fail.
+/// Parses an update or rollback policy. `actions` lists the valid failure actions.
 fn policy(fields: &Fields<'_>, actions: &[&str], journal: &mut Journal) -> UpdatePolicy {
     let mut policy = UpdatePolicy::default();
     if let Some(parallelism) = fields.count("parallelism", journal) {
@@ -578,7 +578,7 @@ fn policy(fields: &Fields<'_>, actions: &[&str], journal: &mut Journal) -> Updat
                     Code::OutOfRange,
                     node.place,
                     &fields.path.key("max_failure_ratio"),
-                    format!("{} is not a share", node.quoted()),
+                    format!("{} is not a valid ratio", node.quoted()),
                 )
                 .hint("write a number from 0 to 1, such as `0.3`"),
             );
@@ -604,12 +604,12 @@ fn ports(fields: &Fields<'_>, journal: &mut Journal) -> Vec<PublishedPort> {
                         node.place,
                         &list.index(index),
                         format!(
-                            "the hosts' port {}/{} is published a second time",
+                            "host port {}/{} is published twice",
                             port.published.unwrap_or_default(),
                             port.protocol.as_str()
                         ),
                     )
-                    .hint(format!("it is first in line {line}; choose another port")),
+                    .hint(format!("it is first published on line {line}; choose another port")),
                 );
             }
             ports.push(port);
@@ -618,13 +618,13 @@ fn ports(fields: &Fields<'_>, journal: &mut Journal) -> Vec<PublishedPort> {
     ports
 }
 
-/// The ports of the hosts that are published, each with who took it first.
+/// The published host ports, each with its first owner.
 pub(super) struct TakenPorts<Owner> {
     ports: BTreeMap<(u16, Protocol), TakenAddresses<Owner>>,
 }
 
 struct TakenAddresses<Owner> {
-    /// On all addresses of a host.
+    /// The owner that binds all of a host's addresses.
     all: Option<Owner>,
     single: BTreeMap<IpAddr, Owner>,
 }
@@ -634,7 +634,7 @@ impl<Owner: Clone> TakenPorts<Owner> {
         Self { ports: BTreeMap::new() }
     }
 
-    /// Takes a port; who has it already, if anybody.
+    /// Claims a port. Returns the existing owner if it is already taken.
     pub fn take(&mut self, port: &PublishedPort, owner: Owner) -> Option<Owner> {
         let key = (port.published?, port.protocol);
         let taken = self.ports.entry(key).or_insert_with(|| TakenAddresses { all: None, single: BTreeMap::new() });
@@ -676,7 +676,7 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
     let host_ip = fields.node("host_ip").and_then(|node| {
         let text = node.as_text().unwrap_or_default();
         match text.parse::<IpAddr>() {
-            // The unspecified address is every address of the host.
+            // The unspecified address means all of the host's addresses.
             Ok(address) => (!address.is_unspecified()).then_some(address),
             Err(_) => {
                 journal.push(
@@ -711,7 +711,7 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
                 &fields.path.key(proxy_key),
                 format!("`{proxy_key}` cannot be used together with `protocol: {}`", protocol.as_str()),
             )
-            .hint("remove one of the two: the header begins a TCP connection"),
+            .hint("remove one of the two: the PROXY header requires TCP"),
         );
     }
     let make = |published| PublishedPort {
@@ -730,7 +730,7 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
     }
     match port::range(&text) {
         Ok((first, last)) if first == last => vec![make(Some(first))],
-        // One of them, the same on all hosts.
+        // One port from the range is allocated, the same on all hosts.
         Ok((first, last)) => vec![PublishedPort { published_within: Some((first, last)), ..make(None) }],
         Err(error) => {
             let reason = if published.interpolated { String::new() } else { format!(": {error}") };
@@ -739,7 +739,7 @@ fn one_port(fields: &Fields<'_>, node: &Node, journal: &mut Journal) -> Vec<Publ
                     Code::BadPort,
                     published.place,
                     &fields.path.key("published"),
-                    format!("{} is not a port{reason}", published.quoted()),
+                    format!("{} is not a valid port{reason}", published.quoted()),
                 )
                 .hint("write a number from 1 to 65535"),
             );
@@ -776,7 +776,7 @@ fn networks(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String, Netw
     networks
 }
 
-/// The name of an interface, which the kernel must take and no other network of the service has.
+/// Parses an interface name, which must be valid for the kernel and unique among the service's networks.
 fn interface_name(
     attachment: &Fields<'_>,
     others: &BTreeMap<String, NetworkAttachment>,
@@ -792,9 +792,9 @@ fn interface_name(
                 Code::BadValue,
                 node.place,
                 &attachment.path.key(key),
-                format!("{} cannot be the name of an interface", node.quoted()),
+                format!("{} is not a valid interface name", node.quoted()),
             )
-            .hint("write at most 15 letters, digits, `-`, `_` and `.`, such as `eth5`; `lo` is taken"),
+            .hint("write at most 15 letters, digits, `-`, `_` and `.`, such as `eth5`; `lo` is reserved"),
         );
         return None;
     }
@@ -804,9 +804,9 @@ fn interface_name(
                 Code::Conflict,
                 node.place,
                 &attachment.path.key(key),
-                format!("the interface on the network `{other}` has the name {} already", node.quoted()),
+                format!("the interface on the network `{other}` is already named {}", node.quoted()),
             )
-            .hint("give each interface a name of its own"),
+            .hint("give each interface a unique name"),
         );
         return None;
     }

@@ -36,9 +36,9 @@ pub(super) fn check(spec: &StackSpec, top: &Fields<'_>, journal: &mut Journal) {
         let replicas: Vec<_> = spec.services.values().filter(mounts_it).map(|service| service.mode.slots()).collect();
         let code = if replicas.is_empty() { Code::NoBackups } else { Code::BadValue };
         let (reason, hint) = if replicas.is_empty() {
-            ("no service of this stack mounts it", "write it in the stack whose service mounts the volume")
+            ("no service of this stack mounts it", "set it in the stack whose service mounts the volume")
         } else if volume.driver_options.contains_key("device") {
-            ("its data is on other storage", "use the tools of that storage")
+            ("its data is on external storage", "use the tools of that storage")
         } else if volume.start_empty {
             ("it starts empty on another host", "remove `x-stack-when-lost`")
         } else if replicas.contains(&None) {

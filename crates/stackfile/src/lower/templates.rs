@@ -1,12 +1,12 @@
-//! Pure. Docker's service templates, such as `{{.Node.Hostname}}`, which the agent fills in for each task. Unknown ones are
-//! refused, because they would reach the container unchanged.
+//! Pure. Docker's service templates, such as `{{.Node.Hostname}}`, which the agent expands for each task. Unknown ones
+//! are rejected, because they would reach the container unexpanded.
 
 use super::read::Fields;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem};
 use crate::tree::Node;
 
-/// The templates that the agent fills in.
+/// The templates that the agent expands.
 const KNOWN: [&str; 8] = [
     ".Service.ID",
     ".Service.Name",
@@ -18,12 +18,12 @@ const KNOWN: [&str; 8] = [
     ".Task.Slot",
 ];
 
-/// What is between `{{` and `}}`, without the spaces around it.
+/// The trimmed contents of each `{{ … }}`.
 fn insides(text: &str) -> impl Iterator<Item = &str> {
     text.split("{{").skip(1).filter_map(|rest| rest.split_once("}}")).map(|(inside, _)| inside.trim())
 }
 
-/// The text with `x` in place of every template, to check what is around them.
+/// Replaces every template with `x`, so that the surrounding text can be validated.
 pub(super) fn without(text: &str) -> String {
     let mut plain = String::with_capacity(text.len());
     let mut rest = text;
@@ -37,7 +37,7 @@ pub(super) fn without(text: &str) -> String {
     plain
 }
 
-/// Reports the templates of a service that nobody fills in. Other texts in double braces are the program's own.
+/// Reports unsupported templates in a service. Other text in double braces belongs to the application.
 pub(super) fn check(service: &Fields<'_>, journal: &mut Journal) {
     for key in ["environment", "labels"] {
         let fields = service.fields(key);
@@ -56,22 +56,22 @@ pub(super) fn check(service: &Fields<'_>, journal: &mut Journal) {
     }
 }
 
-/// Reports a template of a file that is to be filled in, and that nobody fills in. Nothing of the file is quoted.
+/// Reports an unsupported template in a templated file, without quoting the file.
 pub(super) fn check_content(content: &[u8], file: &Fields<'_>, journal: &mut Journal) {
     let key = "template_driver";
     let problem = match std::str::from_utf8(content) {
-        Err(_) => "it is not text, so templates cannot be filled in",
+        Err(_) => "it is not text, so templates cannot be expanded",
         Ok(text)
             if insides(text).any(|inside| {
                 !KNOWN.contains(&inside) && stack_model::Placeholders::variable_name(inside).is_none()
             }) =>
         {
-            "it has a template that hosts do not fill in"
+            "it contains an unsupported template"
         }
         Ok(_) => return,
     };
     journal.push(Problem::new(Code::Refused, file.key_place(key), &file.path.key(key), problem).hint(format!(
-        "known are `{{{{{}}}}}` and `{{{{env \"NAME\"}}}}`; remove `{key}` if nothing is to be filled in",
+        "supported templates are `{{{{{}}}}}` and `{{{{env \"NAME\"}}}}`; remove `{key}` to disable expansion",
         KNOWN.join("}}`, `{{")
     )));
 }
@@ -89,7 +89,7 @@ fn check_text(node: &Node, path: &Path<'_>, journal: &mut Journal) {
                 path,
                 format!("{} has a template that is not supported yet", node.quoted()),
             )
-            .hint(format!("known are `{{{{{}}}}}`", KNOWN.join("}}`, `{{"))),
+            .hint(format!("supported templates are `{{{{{}}}}}`", KNOWN.join("}}`, `{{"))),
         );
     }
 }

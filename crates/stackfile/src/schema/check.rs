@@ -19,7 +19,7 @@ pub(crate) fn check_required(root: &Node, journal: &mut Journal) {
     required(root, &Shape::Object(&STACK), &Path::Root, journal);
 }
 
-/// Reports every key that is refused or accepted with a note, once all files are merged and short forms are long.
+/// Reports every key that is rejected or accepted with a note, once all files are merged and short forms are expanded.
 pub(crate) fn check_support(root: &Node, journal: &mut Journal) {
     support(root, &Shape::Object(&STACK), &Path::Root, &mut BTreeSet::new(), journal);
 }
@@ -177,7 +177,7 @@ fn check(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
     }
 }
 
-/// The items of a list that is the short form of a mapping from names.
+/// Checks the items of a list that is the short form of a mapping keyed by name.
 fn names(list: &Node, path: &Path<'_>, journal: &mut Journal) {
     for (index, item) in list.as_sequence().unwrap_or_default().iter().enumerate() {
         if item.as_text().is_some_and(|name| !may_be_name(name, journal)) {
@@ -192,12 +192,12 @@ fn may_be_name(text: &str, journal: &Journal) -> bool {
 
 fn not_a_name(shown: &str, place: crate::diagnostic::Place, path: &Path<'_>, journal: &mut Journal) {
     journal.push(
-        Problem::new(Code::BadName, place, path, format!("{shown} cannot be a name"))
-            .hint("names have letters, digits, `.`, `_` and `-`"),
+        Problem::new(Code::BadName, place, path, format!("{shown} is not a valid name"))
+            .hint("names consist of letters, digits, `.`, `_` and `-`"),
     );
 }
 
-/// A value that becomes a text, and not the one that was written.
+/// Warns about a number whose string form differs from what was written.
 fn number_as_text(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
     let becomes_text = match shape {
         Shape::Entries(Shape::Either(shapes)) => {
@@ -206,7 +206,7 @@ fn number_as_text(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Jou
         Shape::Entries(Shape::Scalar | Shape::TextOrNumber) => true,
         _ => false,
     };
-    // A text is what was written, but for `$$`.
+    // Strings are kept as written, except for `$$`.
     let becomes_text = becomes_text && !matches!(node.value, Value::Text(_));
     if let (true, false, Some(written), Some(text)) =
         (becomes_text, node.interpolated, &node.written, node.scalar_text())
@@ -216,16 +216,16 @@ fn number_as_text(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Jou
                 Code::NumberAsText,
                 node.place,
                 path,
-                format!("`{written}` without quotes is a number for YAML, and becomes the text `{text}`"),
+                format!("YAML reads unquoted `{written}` as a number, which becomes the string `{text}`"),
             )
-            .hint(format!("put it in quotes if it is meant as it is written: `\"{written}\"`")),
+            .hint(format!("put it in quotes to keep it as written: `\"{written}\"`")),
         );
     }
 }
 
 fn check_object(mapping: &Mapping, object: &'static Object, path: &Path<'_>, journal: &mut Journal) {
     for (key, entry) in mapping {
-        // What begins with `x-stack-` is this program's own, so a mistyped one is told.
+        // `x-stack-` keys are ours, so a mistyped one is reported.
         if object.extensions && key.starts_with("x-") && !key.starts_with("x-stack-") {
             continue;
         }
@@ -242,8 +242,8 @@ fn check_object(mapping: &Mapping, object: &'static Object, path: &Path<'_>, jou
     }
 }
 
-/// A key without a value is, for Docker Compose, as if the key were not there, where it takes a mapping or a list at the
-/// top; elsewhere the type is wrong.
+/// As in Docker Compose, a key without a value counts as absent if it takes a mapping or a list at the top level;
+/// elsewhere it is a type error.
 fn empty_value(field: &Field, entry: &crate::tree::Entry, path: &Path<'_>, journal: &mut Journal) {
     let lenient = matches!(field.shape, Shape::Named(_))
         || matches!(field.shape, Shape::Either(shapes) if shapes.iter().any(|shape| matches!(shape, Shape::Entries(_))));
@@ -270,13 +270,13 @@ fn unknown_key(key: &str, place: crate::diagnostic::Place, object: &Object, path
     let hint = match (elsewhere(key, object), did_you_mean(key, object.fields.iter().map(|field| field.name))) {
         (Some(noun), _) => format!("`{shown}` is a key of {noun}; check the indentation"),
         (None, Some(meant)) => format!("did you mean `{meant}`?"),
-        (None, None) if object.extensions => "remove it, or begin it with `x-` if it is for another tool".to_owned(),
+        (None, None) if object.extensions => "remove it, or prefix it with `x-` if it is for another tool".to_owned(),
         (None, None) => "remove it".to_owned(),
     };
     journal.push(problem.hint(hint));
 }
 
-/// What else has such a key.
+/// Another object type that has this key.
 fn elsewhere(key: &str, here: &Object) -> Option<&'static str> {
     let candidates: [&'static Object; 2] = [&STACK, &super::SERVICE];
     let mut found = candidates.into_iter().filter(|object| !std::ptr::eq(*object, here));
@@ -298,11 +298,11 @@ fn unique(items: &[Node], path: &Path<'_>, journal: &mut Journal) {
                     item.place,
                     &path.index(index),
                     match &item.value {
-                        Value::Sequence(_) | Value::Mapping(_) => "this item is in the list a second time".to_owned(),
-                        _ => format!("{} is in the list a second time", item.quoted()),
+                        Value::Sequence(_) | Value::Mapping(_) => "this item appears in the list twice".to_owned(),
+                        _ => format!("{} appears in the list twice", item.quoted()),
                     },
                 )
-                .hint(format!("it is first in line {first}; remove one of them")),
+                .hint(format!("it first appears on line {first}; remove one of them")),
             );
         }
     }
@@ -317,7 +317,7 @@ fn wrong_type_at(node: &Node, place: crate::diagnostic::Place, shape: &Shape, pa
         Code::WrongType,
         place,
         path,
-        format!("`{path}` takes {}, and this is {}", shape.expected(), node.described()),
+        format!("`{path}` takes {}, but this is {}", shape.expected(), node.described()),
     );
     let scalar = node.scalar_text();
     let wants_text = matches!(shape, Shape::Text | Shape::Choice(_))
@@ -331,18 +331,16 @@ fn wrong_type_at(node: &Node, place: crate::diagnostic::Place, shape: &Shape, pa
             let written = node.written.as_deref().unwrap_or(&text).to_owned();
             problem.hint(format!("put it in quotes: `\"{}\"`", crate::tree::shortened(&written)))
         }
-        (_, Some(_)) if wants_list => problem.hint("write it as a list: each item on a line of its own, after `- `"),
+        (_, Some(_)) if wants_list => problem.hint("write it as a list: one item per line, each after `- `"),
         (_, Some(_)) if wants_mapping => problem.hint("write `key: value` lines below it"),
         (Value::Text(_), _) if matches!(shape, Shape::Integer | Shape::Number) => problem.hint("write a number"),
-        (Value::Sequence(_), _) if wants_mapping => {
-            problem.hint("write `key: value` lines without the dashes in front")
-        }
-        (_, Some(_)) if matches!(shape, Shape::Duration) => problem.hint("a duration has a unit: `10s`, `1m30s`"),
+        (Value::Sequence(_), _) if wants_mapping => problem.hint("write `key: value` lines without the leading dashes"),
+        (_, Some(_)) if matches!(shape, Shape::Duration) => problem.hint("a duration needs a unit: `10s`, `1m30s`"),
         _ => problem,
     });
 }
 
-/// Whether a value could be meant as this shape, whatever is inside of it.
+/// Whether a value has this shape's outer type, ignoring its contents.
 fn same_kind(node: &Node, shape: &Shape) -> bool {
     match (&node.value, shape) {
         (_, Shape::Any)
@@ -371,21 +369,21 @@ pub(crate) fn is_name(text: &str) -> bool {
     !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'.' | b'_' | b'-'))
 }
 
-/// A whole number, also as a text.
+/// An integer, or a string that parses as one.
 pub(crate) fn as_integer(node: &Node) -> Option<i64> {
     match &node.value {
         Value::Integer(number) => Some(*number),
-        #[allow(clippy::cast_possible_truncation, reason = "whole and within what a double holds exactly")]
+        #[allow(clippy::cast_possible_truncation, reason = "an integer within the exact range of a double")]
         Value::Float(number) if number.fract() == 0.0 && number.abs() < 9e15 => Some(*number as i64),
         Value::Text(text) => scalar::integer(text),
         _ => None,
     }
 }
 
-/// A number, also as a text.
+/// A number, or a string that parses as one.
 pub(crate) fn as_number(node: &Node) -> Option<f64> {
     match &node.value {
-        #[allow(clippy::cast_precision_loss, reason = "numbers of a stack file are small")]
+        #[allow(clippy::cast_precision_loss, reason = "numbers in a stack file are small")]
         Value::Integer(number) => Some(*number as f64),
         Value::Float(number) => Some(*number),
         Value::Text(text) => match scalar::resolve(text) {
@@ -396,7 +394,7 @@ pub(crate) fn as_number(node: &Node) -> Option<f64> {
     }
 }
 
-/// A boolean, also as a text.
+/// A boolean, or a string that parses as one.
 pub(crate) fn as_boolean(node: &Node) -> Option<bool> {
     match &node.value {
         Value::Boolean(value) => Some(*value),
@@ -430,11 +428,11 @@ fn required(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) 
     }
 }
 
-/// As for Docker Compose.
+/// Matches Docker Compose.
 const BUILD_BESIDE_IMAGE: &str =
-    "an image that its registry has is not built; `pull_policy: build` and `stack deploy --build` build it always";
+    "the image is not built if its registry has it; `pull_policy: build` and `stack deploy --build` always build it";
 
-/// Why a build is refused, beside an image that a registry may have.
+/// Why a build is unsupported, for a service whose image can be pulled instead.
 pub(crate) fn build_refusal(build: &Node, path: &Path<'_>) -> Option<crate::Diagnostic> {
     let mut apart = Journal::default();
     let field = super::SERVICE.field("build")?;
@@ -442,7 +440,7 @@ pub(crate) fn build_refusal(build: &Node, path: &Path<'_>) -> Option<crate::Diag
     apart.finish().into_iter().find(|found| found.severity == crate::Severity::Error)
 }
 
-/// `said` are the notes that were given: one is enough for all places.
+/// `said` holds the notes already reported, so that each appears only once.
 fn support(node: &Node, shape: &Shape, path: &Path<'_>, said: &mut BTreeSet<&'static str>, journal: &mut Journal) {
     if let Shape::Either(shapes) = shape {
         if let Some(fitting) = shapes.iter().find(|shape| same_kind(node, shape)) {
@@ -475,7 +473,7 @@ fn support(node: &Node, shape: &Shape, path: &Path<'_>, said: &mut BTreeSet<&'st
                     support_refusals_below(&entry.node, &field.shape, &path, journal);
                 }
                 Support::Refused(reason, instead) => journal.push(
-                    Problem::new(Code::Refused, entry.key_place, &path, format!("`{key}` is refused: {reason}"))
+                    Problem::new(Code::Refused, entry.key_place, &path, format!("`{key}` is not supported: {reason}"))
                         .hint(instead),
                 ),
             }
@@ -485,7 +483,7 @@ fn support(node: &Node, shape: &Shape, path: &Path<'_>, said: &mut BTreeSet<&'st
     each_child(node, shape, path, &mut |child, shape, path| support(child, shape, path, said, journal));
 }
 
-/// Below a key that is noted, further notes would only repeat it.
+/// Reports only rejections below a key that already has a note, because further notes would repeat it.
 fn support_refusals_below(node: &Node, shape: &Shape, path: &Path<'_>, journal: &mut Journal) {
     match shape {
         Shape::Either(shapes) => {
@@ -498,7 +496,7 @@ fn support_refusals_below(node: &Node, shape: &Shape, path: &Path<'_>, journal: 
                 let Some(field) = object.field(key) else { continue };
                 if let Support::Refused(reason, instead) = field.support {
                     if !is_empty(&entry.node) && !says_default(field, &entry.node) {
-                        let problem = format!("`{key}` is refused: {reason}");
+                        let problem = format!("`{key}` is not supported: {reason}");
                         journal
                             .push(Problem::new(Code::Refused, entry.key_place, &path.key(key), problem).hint(instead));
                     }
@@ -513,7 +511,7 @@ fn support_refusals_below(node: &Node, shape: &Shape, path: &Path<'_>, journal: 
     }
 }
 
-/// A key that says what holds without it: `internal: false`.
+/// Whether a key is set to its default, such as `internal: false`.
 fn says_default(field: &Field, node: &Node) -> bool {
     let default = matches!(field.name, "enable_ipv4" | "attach");
     let boolean = matches!(field.shape, Shape::Boolean | Shape::StrictBoolean)
@@ -521,7 +519,7 @@ fn says_default(field: &Field, node: &Node) -> bool {
     boolean && !matches!(field.support, Support::Applied) && as_boolean(node) == Some(default)
 }
 
-/// A key that says nothing: `labels: {}`, `build:`; nothing would be ignored by not doing it.
+/// Whether a key is empty, such as `labels: {}` or `build:`, so that ignoring it loses nothing.
 fn is_empty(node: &Node) -> bool {
     match &node.value {
         Value::Null => true,

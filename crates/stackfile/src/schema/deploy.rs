@@ -4,13 +4,13 @@ use super::Shape::{self, Duration, Entries, Integer, List, Number, Object as Map
 use super::Support::{Applied, Refused};
 use super::{LIST_OR_MAPPING, Object, Support, TEXTS, field};
 
-/// Why drivers of devices have no options.
+/// Why device driver options are unsupported.
 const DEVICE_OPTIONS: Support = Refused(
-    "the description on the hosts determines the options",
+    "the CDI spec on the hosts determines the options",
     "remove them; set variables such as `NVIDIA_DRIVER_CAPABILITIES` under `environment`",
 );
 const GENERIC: Support = Refused(
-    "hosts declare only processors and memory",
+    "hosts advertise only CPUs and memory",
     "label the hosts (`stack node label`), and use a placement constraint and `max_replicas_per_node`",
 );
 
@@ -36,7 +36,7 @@ pub(crate) static DEPLOY: Object = Object {
             "x-stack-session-affinity",
             Text,
             Applied,
-            "`none` (default); `client-ip`: a client address keeps its task while that is ready",
+            "`none` (default); `client-ip`: a client address sticks to one task while that task is ready",
         ),
         field("replicas", Integer, Applied, "Number of tasks"),
         field(
@@ -49,8 +49,8 @@ pub(crate) static DEPLOY: Object = Object {
         field("rollback_config", Mapping(&ROLLBACK_CONFIG), Applied, "Rollback of a failed update"),
         field("update_config", Mapping(&UPDATE_CONFIG), Applied, "Replacement of tasks after a change"),
         field("resources", Mapping(&RESOURCES), Applied, "Limits and reservations of each task"),
-        field("restart_policy", Mapping(&RESTART_POLICY), Applied, "Restarts after the container ends"),
-        field("placement", Mapping(&PLACEMENT), Applied, "Selection of hosts"),
+        field("restart_policy", Mapping(&RESTART_POLICY), Applied, "Restart policy for containers that exit"),
+        field("placement", Mapping(&PLACEMENT), Applied, "Placement constraints and preferences"),
     ],
 };
 
@@ -63,7 +63,7 @@ static ROLLBACK_CONFIG: Object = Object {
         field("delay", Duration, Applied, "Delay between batches"),
         field("failure_action", Text, Applied, "Action after a failed rollback: `pause` or `continue`"),
         field("monitor", Duration, Applied, "Time to monitor each task for failure"),
-        field("max_failure_ratio", Number, Applied, "Tolerated share of failures"),
+        field("max_failure_ratio", Number, Applied, "Tolerated failure ratio"),
         field("order", ORDER, Applied, "Order of the old and the new task"),
     ],
 };
@@ -79,7 +79,7 @@ static UPDATE_CONFIG: Object = Object {
         field("delay", Duration, Applied, "Delay between batches"),
         field("failure_action", Text, Applied, "Action after too many failures: `pause`, `continue` or `rollback`"),
         field("monitor", Duration, Applied, "Time to monitor each new task for failure"),
-        field("max_failure_ratio", Number, Applied, "Tolerated share of failed tasks, from 0 to 1"),
+        field("max_failure_ratio", Number, Applied, "Tolerated ratio of failed tasks, from 0 to 1"),
         field("order", ORDER, Applied, "Order of the old and the new task"),
     ],
 };
@@ -89,7 +89,7 @@ static RESOURCES: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("limits", Mapping(&LIMITS), Applied, "Maximum use of each task"),
+        field("limits", Mapping(&LIMITS), Applied, "Resource limits of each task"),
         field("reservations", Mapping(&RESERVATIONS), Applied, "Guaranteed resources of each task"),
     ],
 };
@@ -99,7 +99,7 @@ static LIMITS: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("cpus", Number, Applied, "Processors, such as `0.5`"),
+        field("cpus", Number, Applied, "CPUs, such as `0.5`"),
         field("memory", Size, Applied, "Memory, such as `512m`"),
         field("pids", Integer, Applied, "Processes and threads"),
     ],
@@ -110,7 +110,7 @@ static RESERVATIONS: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("cpus", Number, Applied, "Processors, such as `0.5`"),
+        field("cpus", Number, Applied, "CPUs, such as `0.5`"),
         field("memory", Size, Applied, "Memory, such as `512m`"),
         field("generic_resources", List(&Mapping(&GENERIC_RESOURCE)), GENERIC, "Resources declared by hosts"),
         field(
@@ -136,7 +136,7 @@ static DISCRETE_RESOURCE: Object = Object {
     fields: &[field("kind", Text, GENERIC, "The name of the resource"), field("value", Number, GENERIC, "Amount")],
 };
 
-/// A request for devices, of which one of the two keys must be there: checked with the values.
+/// A device request. It needs one of two keys, which is checked together with the values.
 pub(crate) static DEVICE_REQUEST: Object = Object {
     noun: "a device request",
     required: &[],
@@ -146,7 +146,7 @@ pub(crate) static DEVICE_REQUEST: Object = Object {
         field("count", Shape::TextOrNumber, Applied, "Number of devices, or `all`"),
         field("device_ids", TEXTS, Applied, "Ids of the devices"),
         field("driver", Text, Applied, "`nvidia`, or `cdi` for any device by its full name"),
-        field("options", LIST_OR_MAPPING, DEVICE_OPTIONS, "Options of the driver"),
+        field("options", LIST_OR_MAPPING, DEVICE_OPTIONS, "Driver options"),
     ],
 };
 
@@ -158,7 +158,7 @@ static RESTART_POLICY: Object = Object {
         field("condition", Text, Applied, "Condition: `any`, `on-failure` or `none`"),
         field("delay", Duration, Applied, "Delay before a restart"),
         field("max_attempts", Integer, Applied, "Maximum number of restarts"),
-        field("window", Duration, Applied, "Period for counting restarts"),
+        field("window", Duration, Applied, "Window for counting restarts"),
     ],
 };
 
@@ -168,7 +168,7 @@ static PLACEMENT: Object = Object {
     extensions: true,
     fields: &[
         field("constraints", List(&Text), Applied, "Required properties of a host: `node.labels.disk == ssd`"),
-        field("preferences", List(&Mapping(&PREFERENCE)), Applied, "Distribution over the hosts"),
+        field("preferences", List(&Mapping(&PREFERENCE)), Applied, "How to spread tasks across hosts"),
         field("max_replicas_per_node", Integer, Applied, "Maximum number of tasks on a host"),
     ],
 };
@@ -177,8 +177,8 @@ static PREFERENCE: Object = Object {
     noun: "a placement preference",
     required: &[],
     extensions: true,
-    fields: &[field("spread", Text, Applied, "Attribute for an even distribution: `node.labels.zone`")],
+    fields: &[field("spread", Text, Applied, "Attribute to spread tasks evenly over: `node.labels.zone`")],
 };
 
-/// Free keys to values of any kind.
+/// A mapping with arbitrary keys and values.
 pub(crate) const FREE: Shape = Entries(&Shape::Any);

@@ -1,5 +1,5 @@
-//! Pure. Every key of the Compose Specification: type, support and description. The type check, refusals, suggestions, the
-//! documentation page and the JSON Schema derive from these tables.
+//! Pure. Every key of the Compose Specification: type, support status and description. The type check, rejections,
+//! suggestions, the documentation page and the JSON Schema derive from these tables.
 
 pub(crate) mod check;
 mod deploy;
@@ -9,44 +9,40 @@ mod service;
 pub(crate) use resources::STACK;
 pub(crate) use service::SERVICE;
 
-/// What a key takes.
+/// The type that a key accepts.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Shape {
-    /// Anything.
     Any,
-    /// A text; a number or boolean without quotes is none.
+    /// A string. An unquoted number or boolean does not qualify.
     Text,
-    /// A whole number, also as a text.
+    /// An integer, or a string that parses as one.
     Integer,
-    /// A number, also as a text.
+    /// A number, or a string that parses as one.
     Number,
-    /// A boolean, also as a text.
+    /// A boolean, or a string that parses as one.
     Boolean,
     /// `true` or `false` and nothing else.
     StrictBoolean,
-    /// A text such as `64m`, or a number of bytes.
+    /// A string such as `64m`, or a number of bytes.
     Size,
-    /// A text such as `1m30s`.
+    /// A string such as `1m30s`.
     Duration,
-    /// A text or a number.
     TextOrNumber,
-    /// A text, a number or a boolean.
+    /// A string, a number or a boolean.
     Scalar,
-    /// Nothing.
     Null,
-    /// One of some texts.
+    /// One of a fixed set of strings.
     Choice(&'static [&'static str]),
-    /// A list.
     List(&'static Self),
-    /// A list that has nothing twice.
+    /// A list without duplicates.
     UniqueList(&'static Self),
-    /// A mapping from names of the user's to values.
+    /// A mapping with user-defined keys.
     Entries(&'static Self),
     /// A mapping from names of services, networks and the like to values.
     Named(&'static Self),
     /// A mapping with known keys.
     Object(&'static Object),
-    /// Whichever of these fits.
+    /// Any one of these shapes.
     Either(&'static [Self]),
 }
 
@@ -55,35 +51,31 @@ pub(crate) enum Shape {
 pub(crate) struct Object {
     /// `a service`, for messages.
     pub noun: &'static str,
-    /// Its keys.
     pub fields: &'static [Field],
-    /// Those that must be there.
+    /// The required keys.
     pub required: &'static [&'static str],
-    /// Whether keys of the user's own may begin with `x-`.
+    /// Whether `x-` extension keys are allowed.
     pub extensions: bool,
 }
 
 /// One key.
 #[derive(Debug)]
 pub(crate) struct Field {
-    /// As it is written.
     pub name: &'static str,
-    /// What it takes.
     pub shape: Shape,
-    /// What becomes of it.
     pub support: Support,
-    /// One line that says what it is for.
+    /// A one-line description.
     pub description: &'static str,
 }
 
-/// What becomes of a key.
+/// How a key is handled.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Support {
-    /// It does what the specification says.
+    /// Works as specified.
     Applied,
-    /// Accepted, but it does not do all that it does on one host: the text says what not. The reader is told.
+    /// Accepted with only partial effect. The string explains what is missing and is shown as a note.
     Noted(&'static str),
-    /// Refused: the first text says why, the second what to do instead.
+    /// Rejected, with the reason and an alternative.
     Refused(&'static str, &'static str),
 }
 
@@ -98,25 +90,25 @@ impl Object {
 }
 
 impl Shape {
-    /// What is expected, for messages: `a text`, `a list or a mapping`.
+    /// Describes the expected type for messages: `a string`, `a list or a mapping`.
     pub fn expected(&self) -> String {
         match self {
             Self::Any => "anything".to_owned(),
-            Self::Text => "a text".to_owned(),
-            Self::Integer => "a whole number".to_owned(),
+            Self::Text => "a string".to_owned(),
+            Self::Integer => "an integer".to_owned(),
             Self::Number => "a number".to_owned(),
             Self::Boolean | Self::StrictBoolean => "`true` or `false`".to_owned(),
             Self::Size => "a size such as `64m`".to_owned(),
             Self::Duration => "a duration such as `1m30s`".to_owned(),
-            Self::TextOrNumber => "a text or a number".to_owned(),
-            Self::Scalar => "a text, a number or a boolean".to_owned(),
+            Self::TextOrNumber => "a string or a number".to_owned(),
+            Self::Scalar => "a string, a number or a boolean".to_owned(),
             Self::Null => "nothing".to_owned(),
             Self::Choice(choices) => match choices {
                 [only] => format!("`{only}`"),
                 choices => format!("one of `{}`", choices.join("`, `")),
             },
             Self::List(item) | Self::UniqueList(item) => match item {
-                Self::Text => "a list of texts".to_owned(),
+                Self::Text => "a list of strings".to_owned(),
                 _ => "a list".to_owned(),
             },
             Self::Entries(_) | Self::Named(_) | Self::Object(_) => "a mapping".to_owned(),
@@ -133,14 +125,13 @@ impl Shape {
     }
 }
 
-/// A text, or a list of texts.
+/// A string or a list of strings.
 pub(crate) const TEXT_OR_LIST: Shape = Shape::Either(&[Shape::Text, Shape::UniqueList(&Shape::Text)]);
-/// A list of texts, none twice.
+/// A list of unique strings.
 pub(crate) const TEXTS: Shape = Shape::UniqueList(&Shape::Text);
 /// `KEY: value` or a list of `KEY=value`.
 pub(crate) const LIST_OR_MAPPING: Shape =
     Shape::Either(&[Shape::Entries(&Shape::Either(&[Shape::Scalar, Shape::Null])), Shape::UniqueList(&Shape::Text)]);
-/// A command line or a list of its words.
+/// A command line or an argument list.
 pub(crate) const COMMAND: Shape = Shape::Either(&[Shape::Null, Shape::Text, Shape::List(&Shape::Text)]);
-/// Options of a driver.
 pub(crate) const DRIVER_OPTIONS: Shape = Shape::Entries(&Shape::TextOrNumber);

@@ -7,12 +7,13 @@ use super::{DRIVER_OPTIONS, LIST_OR_MAPPING, Object, TEXT_OR_LIST, field};
 
 const SECRET_DRIVER: Support =
     Refused("the cluster stores its secrets itself", "use `file`, `environment` or `external: true`");
-const NETWORK_LABELS_NOTE: &str = "labels of networks are not stored";
-/// What to do where a volume is meant to be more than a directory of its host.
-pub(crate) const VOLUME_OF_ITS_HOST: &str = "leave it out: a volume is a directory of its host; mount other storage on the hosts and give its absolute path (`/mnt/data:/data`)";
-const GATEWAY: Support = Refused("each host is the gateway of its containers, with its own address", "leave it out");
+const NETWORK_LABELS_NOTE: &str = "network labels are not stored";
+/// The hint for volume settings that need more than a host directory.
+pub(crate) const VOLUME_OF_ITS_HOST: &str = "omit it: a volume is a directory on its host; mount other storage on the hosts and give its absolute path \
+     (`/mnt/data:/data`)";
+const GATEWAY: Support = Refused("each host is the gateway of its containers, with its own address", "omit it");
 const IP_RANGE: Support = Refused("the cluster assigns all addresses of an overlay network", "set only `subnet`");
-const IPAM_OPTIONS: Support = Refused("the cluster assigns the addresses", "leave it out");
+const IPAM_OPTIONS: Support = Refused("the cluster assigns the addresses", "omit it");
 
 /// The whole file.
 pub(crate) static STACK: Object = Object {
@@ -44,7 +45,7 @@ static INCLUDE: Object = Object {
     fields: &[
         field("path", TEXT_OR_LIST, Applied, "The file, or several files; later ones override earlier ones"),
         field("env_file", TEXT_OR_LIST, Applied, "Variables for the included files"),
-        field("project_directory", Text, Applied, "Base of the relative paths in the included files"),
+        field("project_directory", Text, Applied, "Base directory for relative paths in the included files"),
     ],
 };
 
@@ -54,7 +55,7 @@ static EXTERNAL_NAME: Object = Object {
     noun: "`external`",
     required: &[],
     extensions: true,
-    fields: &[field("name", Text, Applied, "Obsolete: write `name` beside `external: true`")],
+    fields: &[field("name", Text, Applied, "Obsolete: write `name` next to `external: true`")],
 };
 
 static NETWORK: Object = Object {
@@ -68,7 +69,7 @@ static NETWORK: Object = Object {
             "driver_opts",
             DRIVER_OPTIONS,
             Applied,
-            "`com.docker.network.driver.mtu`: MTU in bytes; `encrypted`: as `x-stack-encrypted`",
+            "`com.docker.network.driver.mtu`: MTU in bytes; `encrypted`: same as `x-stack-encrypted`",
         ),
         field(
             "x-stack-encrypted",
@@ -78,15 +79,15 @@ static NETWORK: Object = Object {
         ),
         field("ipam", Mapping(&IPAM), Applied, "Addresses of the network"),
         field("external", EXTERNAL, Applied, "Use an existing network, from `stack network create` or another stack"),
-        field("internal", Boolean, Applied, "Isolate the network from the outside"),
+        field("internal", Boolean, Applied, "Restrict external access to the network"),
         field(
             "enable_ipv4",
             Boolean,
             Applied,
-            "IPv4 addresses; `false` needs `enable_ipv6: true`, and published ports then answer only over IPv6",
+            "IPv4 addresses; `false` needs `enable_ipv6: true`, and published ports are then reachable only over IPv6",
         ),
         field("enable_ipv6", Boolean, Applied, "IPv6 addresses"),
-        field("attachable", Boolean, Applied, "Allow containers outside of stacks, such as `docker run --network`"),
+        field("attachable", Boolean, Applied, "Allow standalone containers to attach, as with `docker run --network`"),
         field("labels", LIST_OR_MAPPING, Noted(NETWORK_LABELS_NOTE), "Labels of the network"),
     ],
 };
@@ -98,7 +99,7 @@ static IPAM: Object = Object {
     fields: &[
         field("driver", Text, Applied, "IPAM driver: `default`"),
         field("config", List(&Mapping(&IPAM_CONFIG)), Applied, "Subnets: at most one for IPv4 and one for IPv6"),
-        field("options", Entries(&Text), IPAM_OPTIONS, "Options of the driver"),
+        field("options", Entries(&Text), IPAM_OPTIONS, "Driver options"),
     ],
 };
 
@@ -139,9 +140,9 @@ static VOLUME: Object = Object {
             "x-stack-per-replica",
             Boolean,
             Applied,
-            "Give each replica a volume of its own, `NAME.1`, `NAME.2`, ...; it stays when the replica is scaled away",
+            "Give each replica its own volume, `NAME.1`, `NAME.2`, ...; it is kept when the service is scaled down",
         ),
-        field("x-stack-backup", Mapping(&BACKUP), Applied, "Back up the volume by a schedule"),
+        field("x-stack-backup", Mapping(&BACKUP), Applied, "Back up the volume on a schedule"),
         field("x-stack-standby", Mapping(&STANDBY), Applied, "Keep a crash-consistent copy on another host"),
     ],
 };
@@ -151,12 +152,12 @@ static STANDBY: Object = Object {
     required: &["every"],
     extensions: true,
     fields: &[
-        field("every", Shape::Duration, Applied, "Time between two updates of the copy; at least 1s"),
+        field("every", Shape::Duration, Applied, "Interval between updates of the copy; at least 1s"),
         field(
             "max_pause",
             Shape::Duration,
             Applied,
-            "An update fails rather than pause containers longer; default 10s",
+            "Maximum time to pause containers before an update fails; default 10s",
         ),
     ],
 };
@@ -167,21 +168,31 @@ static BACKUP: Object = Object {
     extensions: true,
     fields: &[
         field("schedule", Text, Applied, "Cron pattern in UTC, such as `0 3 * * *`"),
-        field("to", Text, Applied, "Directory of the host with the data, or `s3://BUCKET/PREFIX`"),
-        field("keep", Integer, Applied, "Number of backups that are kept; default 7"),
-        field("endpoint", Text, Applied, "Server of the bucket; default Amazon S3"),
+        field("to", Text, Applied, "Directory on the volume's host, or `s3://BUCKET/PREFIX`"),
+        field("keep", Integer, Applied, "Number of backups to keep; default 7"),
+        field("endpoint", Text, Applied, "S3 endpoint of the bucket; default Amazon S3"),
         field("region", Text, Applied, "Region of the bucket; default `us-east-1`"),
         field("credentials", Text, Applied, "Key in `secrets` with `ACCESS_KEY:SECRET_KEY` for the bucket"),
-        field("recipients", List(&Text), Applied, "Public keys of age (`age1…`) that the backups are encrypted for"),
-        field("before", List(&Mapping(&HOOK)), Applied, "Commands before each backup, such as a dump into the volume"),
-        field("after", List(&Mapping(&HOOK)), Applied, "Commands after the volume was read, also after a failure"),
+        field("recipients", List(&Text), Applied, "age public keys (`age1…`) to encrypt the backups to"),
+        field(
+            "before",
+            List(&Mapping(&HOOK)),
+            Applied,
+            "Commands to run before each backup, such as a dump into the volume",
+        ),
+        field(
+            "after",
+            List(&Mapping(&HOOK)),
+            Applied,
+            "Commands to run after the volume has been read, even after a failure",
+        ),
         field("service", Text, Applied, "Service that runs the commands; default: the only one with the volume"),
     ],
 };
 
 const FILE_NAME: &str = "Name in the cluster; default STACK_KEY";
 const FILE_EXTERNAL_NOTE: &str = "Use an existing one";
-const TEMPLATE: &str = "`golang`: fill in templates such as `{{.Node.Hostname}}` for each task";
+const TEMPLATE: &str = "`golang`: expand templates such as `{{.Node.Hostname}}` for each task";
 
 static SECRET: Object = Object {
     noun: "a secret",
@@ -190,11 +201,11 @@ static SECRET: Object = Object {
     fields: &[
         field("name", Text, Applied, FILE_NAME),
         field("environment", Text, Applied, "Environment variable of `stack deploy` with the content"),
-        field("file", Text, Applied, "File with the content, on the computer that deploys"),
+        field("file", Text, Applied, "File with the content, on the deploying machine"),
         field("external", EXTERNAL, Applied, FILE_EXTERNAL_NOTE),
         field("labels", LIST_OR_MAPPING, Applied, "Labels of the secret"),
         field("driver", Text, SECRET_DRIVER, "Secret driver"),
-        field("driver_opts", DRIVER_OPTIONS, SECRET_DRIVER, "Options of the driver"),
+        field("driver_opts", DRIVER_OPTIONS, SECRET_DRIVER, "Driver options"),
         field("template_driver", Text, Applied, TEMPLATE),
     ],
 };
@@ -207,7 +218,7 @@ static CONFIG: Object = Object {
         field("name", Text, Applied, FILE_NAME),
         field("content", Text, Applied, "Content"),
         field("environment", Text, Applied, "Environment variable of `stack deploy` with the content"),
-        field("file", Text, Applied, "File with the content, on the computer that deploys"),
+        field("file", Text, Applied, "File with the content, on the deploying machine"),
         field("external", EXTERNAL, Applied, FILE_EXTERNAL_NOTE),
         field("labels", LIST_OR_MAPPING, Applied, "Labels of the config"),
         field("template_driver", Text, Applied, TEMPLATE),
@@ -219,16 +230,16 @@ static MODEL: Object = Object {
     required: &["model"],
     extensions: true,
     fields: &[
-        field("name", Text, MODELS, "Its name"),
-        field("model", Text, MODELS, "Which model"),
-        field("context_size", Integer, MODELS, "How much it takes in"),
-        field("runtime_flags", List(&Text), MODELS, "Flags of its server"),
+        field("name", Text, MODELS, "Name of the model"),
+        field("model", Text, MODELS, "Model to run"),
+        field("context_size", Integer, MODELS, "Context size"),
+        field("runtime_flags", List(&Text), MODELS, "Flags for the model server"),
     ],
 };
 
-/// Why a key that only works on one host is refused.
+/// Why a key that only works on one host is rejected.
 pub(crate) const ONE_HOST: &str = "it would need both containers on the same host";
-/// The support of keys for Windows containers.
+/// The support status of keys for Windows containers.
 pub(crate) const WINDOWS: Support = Refused("it applies to Windows containers", "remove it");
 
 use super::Support;

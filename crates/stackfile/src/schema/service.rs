@@ -9,14 +9,14 @@ use super::resources::{ONE_HOST, WINDOWS};
 use super::{COMMAND, DRIVER_OPTIONS, LIST_OR_MAPPING, Object, Support, TEXT_OR_LIST, TEXTS, field};
 
 const BUILD_PRIVILEGES: Support =
-    Refused("commands of a build have the same isolation as other containers", "remove it");
+    Refused("build commands run with the same isolation as other containers", "remove it");
 const ATTESTATION_NOTE: &str = "images get no attestations";
-const BUILD_SECRET_NOTE: &str = "the Dockerfile decides about owner and mode: `RUN --mount=type=secret,uid=…`";
+const BUILD_SECRET_NOTE: &str = "the Dockerfile sets the owner and mode: `RUN --mount=type=secret,uid=…`";
 const BEFORE: Support = Refused(
     "it needs a separate container",
     "use a service and `depends_on: {NAME: {condition: service_completed_successfully}}`",
 );
-const PROVIDED: Support = Refused("providers run on the computer that deploys", "run it as a service");
+const PROVIDED: Support = Refused("providers run on the deploying machine", "run it as a service");
 pub(super) const MODELS: Support =
     Refused("hosts have no model runner", "run a model server as a service, and set its address in `environment`");
 const LINK_LOCAL: Support = Refused("overlay networks have no link-local addresses", "use the name of the service");
@@ -28,7 +28,7 @@ const ENDPOINT_OPTIONS: Support =
     Refused("they belong to Docker's network drivers", "use `interface_name` and `sysctls`");
 const DEVELOP_NOTE: &str = "it affects only `docker compose watch`";
 const BLKIO_WEIGHT_NOTE: Support =
-    Noted("weights have an effect only on hosts with the BFQ scheduler, or with `io.cost` of version 2 control groups");
+    Noted("weights take effect only on hosts with the BFQ scheduler, or with `io.cost` on cgroup v2");
 
 /// A service.
 pub(crate) static SERVICE: Object = Object {
@@ -48,18 +48,18 @@ pub(crate) static SERVICE: Object = Object {
             Noted("it affects only `docker compose up`; `stack logs` has the output of every container"),
             "Show its output in `docker compose up`",
         ),
-        field("blkio_config", Mapping(&BLKIO), Applied, "Limits of block devices"),
+        field("blkio_config", Mapping(&BLKIO), Applied, "Block I/O limits"),
         field("build", Shape::Either(&[Text, Mapping(&BUILD)]), Applied, "Build instructions for its image"),
         field("cap_add", TEXTS, Applied, "Additional capabilities"),
         field("cap_drop", TEXTS, Applied, "Capabilities to remove"),
-        field("cgroup", Text, Applied, "Control group namespace: `private` or `host`"),
+        field("cgroup", Text, Applied, "Cgroup namespace: `private` or `host`"),
         field(
             "cgroup_parent",
             Text,
-            Refused("limits and cleanup rely on the control groups of stackd", "use `deploy.resources.limits`"),
-            "Parent control group",
+            Refused("limits and cleanup rely on stackd's own cgroups", "use `deploy.resources.limits`"),
+            "Parent cgroup",
         ),
-        field("command", COMMAND, Applied, "Replacement for the image's command"),
+        field("command", COMMAND, Applied, "Override for the image's command"),
         field(
             "configs",
             List(&Shape::Either(&[Text, Mapping(&FILE_REFERENCE)])),
@@ -74,25 +74,25 @@ pub(crate) static SERVICE: Object = Object {
             ),
             "Name of the container",
         ),
-        field("cpu_count", Integer, WINDOWS, "Number of processors (Windows)"),
-        field("cpu_percent", Number, WINDOWS, "Share of the processors (Windows)"),
+        field("cpu_count", Integer, WINDOWS, "Number of CPUs (Windows)"),
+        field("cpu_percent", Number, WINDOWS, "Percentage of CPU (Windows)"),
         field("cpu_period", Shape::TextOrNumber, Applied, "The period of `cpu_quota` in microseconds"),
-        field("cpu_quota", Number, Applied, "Microseconds of processor time in each period"),
+        field("cpu_quota", Number, Applied, "Microseconds of CPU time per period"),
         field(
             "cpu_rt_period",
             Shape::TextOrNumber,
             Refused("real-time containers can block a host", "use `cpus`"),
-            "The period of real-time scheduling",
+            "Real-time scheduling period",
         ),
         field(
             "cpu_rt_runtime",
             Shape::TextOrNumber,
             Refused("real-time containers can block a host", "use `cpus`"),
-            "The time of real-time scheduling",
+            "Real-time scheduling runtime",
         ),
-        field("cpu_shares", Number, Applied, "Relative weight for processor time"),
-        field("cpus", Number, Applied, "Maximum number of processors, such as `0.5`"),
-        field("cpuset", Text, Applied, "Allowed processors, such as `0-2,5`"),
+        field("cpu_shares", Number, Applied, "Relative CPU weight"),
+        field("cpus", Number, Applied, "Maximum number of CPUs, such as `0.5`"),
+        field("cpuset", Text, Applied, "Allowed CPUs, such as `0-2,5`"),
         field("credential_spec", Mapping(&CREDENTIAL_SPEC), WINDOWS, "A managed account (Windows)"),
         field(
             "depends_on",
@@ -114,11 +114,11 @@ pub(crate) static SERVICE: Object = Object {
             Applied,
             "Devices of the host: `/dev/NAME`, or `vendor.com/class=name` (CDI)",
         ),
-        field("dns", TEXT_OR_LIST, Applied, "Name servers, instead of the host's"),
+        field("dns", TEXT_OR_LIST, Applied, "DNS servers to use instead of the host's"),
         field("dns_opt", TEXTS, Applied, "Resolver options"),
         field("dns_search", TEXT_OR_LIST, Applied, "Search domains"),
         field("domainname", Text, Applied, "NIS domain name"),
-        field("entrypoint", COMMAND, Applied, "Replacement for the image's entrypoint"),
+        field("entrypoint", COMMAND, Applied, "Override for the image's entrypoint"),
         field(
             "env_file",
             Shape::Either(&[Text, List(&Shape::Either(&[Text, Mapping(&ENV_FILE)]))]),
@@ -130,14 +130,14 @@ pub(crate) static SERVICE: Object = Object {
             "expose",
             UniqueList(&Shape::TextOrNumber),
             Applied,
-            "Ports for documentation; tasks on a common network reach all ports",
+            "Exposed ports, for documentation; tasks on a shared network can reach all ports",
         ),
         field("extends", Shape::Either(&[Text, Mapping(&EXTENDS)]), Applied, "Service to inherit from"),
         field(
             "external_links",
             TEXTS,
             Refused("links to other stacks are not supported", "share a network with `external: true`"),
-            "Names for containers outside of the stack",
+            "Aliases for containers outside the stack",
         ),
         field("extra_hosts", EXTRA_HOSTS, Applied, "Entries for `/etc/hosts`"),
         field(
@@ -148,7 +148,7 @@ pub(crate) static SERVICE: Object = Object {
         ),
         field("group_add", UniqueList(&Shape::TextOrNumber), Applied, "Additional groups of the user"),
         field("healthcheck", Mapping(&HEALTHCHECK), Applied, "Health check"),
-        field("hostname", Text, Applied, "Host name, also valid on its networks"),
+        field("hostname", Text, Applied, "Host name, also resolvable on the service's networks"),
         field("image", Text, Applied, "Image of the container"),
         field("init", Boolean, Applied, "Run an init process that reaps orphans"),
         field("ipc", Text, Applied, "IPC namespace: `private` or `host`"),
@@ -165,12 +165,7 @@ pub(crate) static SERVICE: Object = Object {
         field("mac_address", Text, MAC_ADDRESS, "MAC address"),
         field("mem_limit", Size, Applied, "Memory limit"),
         field("mem_reservation", Size, Applied, "Guaranteed memory"),
-        field(
-            "mem_swappiness",
-            Integer,
-            Noted("it has an effect only with version 1 control groups"),
-            "Swappiness, from 0 to 100",
-        ),
+        field("mem_swappiness", Integer, Noted("it takes effect only with cgroup v1"), "Swappiness, from 0 to 100"),
         field(
             "memswap_limit",
             Size,
@@ -205,14 +200,15 @@ pub(crate) static SERVICE: Object = Object {
             "post_start",
             List(&Mapping(&HOOK)),
             Applied,
-            "Commands in the container after each start, for up to five minutes; a failure restarts the container",
+            "Commands to run in the container after each start, for up to five minutes; a failure restarts the \
+             container",
         ),
-        field("pre_start", List(&Mapping(&HOOK_BEFORE)), BEFORE, "Commands before the start"),
+        field("pre_start", List(&Mapping(&HOOK_BEFORE)), BEFORE, "Commands to run before the container starts"),
         field(
             "pre_stop",
             List(&Mapping(&HOOK)),
             Applied,
-            "Commands in the container before the stop signal, for up to `stop_grace_period`",
+            "Commands to run in the container before the stop signal, for up to `stop_grace_period`",
         ),
         field("privileged", Boolean, Applied, "All capabilities and devices"),
         field("profiles", TEXTS, Applied, "Profiles that enable the service"),
@@ -221,7 +217,7 @@ pub(crate) static SERVICE: Object = Object {
         field(
             "pull_refresh_after",
             Text,
-            Refused("tasks keep the image of their deploy", "deploy again with `pull_policy: always`"),
+            Refused("tasks keep the image that they were deployed with", "deploy again with `pull_policy: always`"),
             "Interval for checking the image",
         ),
         field("read_only", Boolean, Applied, "Read-only root file system"),
@@ -232,13 +228,14 @@ pub(crate) static SERVICE: Object = Object {
             Applied,
             "Runtime: `runc` for the engine's own, or a name from `runtimes` in `stackd.toml`",
         ),
-        field("scale", Integer, Applied, "Number of tasks, as `deploy.replicas`"),
+        field("scale", Integer, Applied, "Number of tasks; same as `deploy.replicas`"),
         field("secrets", List(&Shape::Either(&[Text, Mapping(&FILE_REFERENCE)])), Applied, "Secrets in the container"),
         field(
             "security_opt",
             TEXTS,
             Applied,
-            "`no-new-privileges`, `seccomp=unconfined`, `seccomp=FILE`, `apparmor=unconfined`, `apparmor=NAME`, `label=disable` and other options of SELinux's label, `systempaths=unconfined`",
+            "`no-new-privileges`, `seccomp=unconfined`, `seccomp=FILE`, `apparmor=unconfined`, `apparmor=NAME`, \
+             `label=disable` and other SELinux label options, `systempaths=unconfined`",
         ),
         field("shm_size", Size, Applied, "The size of `/dev/shm`"),
         field("stdin_open", Boolean, Applied, "Keep standard input open"),
@@ -251,13 +248,16 @@ pub(crate) static SERVICE: Object = Object {
             "`size`: quota of the root file system, on hosts with project quotas (XFS with `pquota`, ext4 with `prjquota`)",
         ),
         field("sysctls", LIST_OR_MAPPING, Applied, "Kernel parameters"),
-        field("tmpfs", TEXT_OR_LIST, Applied, "File systems in memory"),
-        field("tty", Boolean, Applied, "Allocate a terminal"),
+        field("tmpfs", TEXT_OR_LIST, Applied, "tmpfs mounts"),
+        field("tty", Boolean, Applied, "Allocate a TTY"),
         field("ulimits", ULIMITS, Applied, "Resource limits of its processes"),
         field(
             "use_api_socket",
             Boolean,
-            Refused("access to the socket equals root on the host", "mount the socket as a volume if you need it"),
+            Refused(
+                "access to the socket is equivalent to root on the host",
+                "mount the socket as a volume if you need it",
+            ),
             "Access to the engine's socket",
         ),
         field("user", Text, Applied, "User name or id"),
@@ -275,7 +275,8 @@ pub(crate) static SERVICE: Object = Object {
             "x-stack-docker-socket",
             Shape::Choice(&["read-only", "read-write"]),
             Applied,
-            "The host's Docker API at `/var/run/docker.sock`. `read-only`: it answers only reads; `read-write`: it equals root on the host",
+            "The host's Docker API at `/var/run/docker.sock`. `read-only` allows only read requests; `read-write` \
+             is equivalent to root on the host",
         ),
     ],
 };
@@ -361,7 +362,7 @@ static PORT: Object = Object {
 };
 
 static MOUNT: Object = Object {
-    noun: "a volume of a service",
+    noun: "a service volume",
     required: &["type"],
     extensions: true,
     fields: &[
@@ -393,7 +394,7 @@ static BIND: Object = Object {
             "recursive",
             Shape::Choice(&["enabled", "disabled", "writable", "readonly"]),
             Applied,
-            "Include mounts below it: `enabled`, `disabled`; for read-only mounts also `writable`, `readonly`",
+            "Include submounts: `enabled`, `disabled`; for read-only mounts also `writable`, `readonly`",
         ),
         field(
             "selinux",
@@ -438,7 +439,7 @@ static DEVICE: Object = Object {
     extensions: true,
     fields: &[
         field("source", Text, Applied, "Path on the host"),
-        field("target", Text, Applied, "In the container"),
+        field("target", Text, Applied, "Path in the container"),
         field("permissions", Text, Applied, "Permissions: any of `r`, `w`, `m`"),
     ],
 };
@@ -448,7 +449,7 @@ static HEALTHCHECK: Object = Object {
     required: &[],
     extensions: true,
     fields: &[
-        field("disable", Boolean, Applied, "Disable the check of the image"),
+        field("disable", Boolean, Applied, "Disable the image's health check"),
         field("interval", Duration, Applied, "Interval between checks"),
         field("retries", Integer, Applied, "Consecutive failures until it is unhealthy"),
         field(
@@ -458,8 +459,8 @@ static HEALTHCHECK: Object = Object {
             "Command: `[CMD, …]`, `[CMD-SHELL, …]`, `[NONE]` or a shell command",
         ),
         field("timeout", Duration, Applied, "Timeout of a check"),
-        field("start_period", Duration, Applied, "Time after the start without counting failures"),
-        field("start_interval", Duration, Applied, "Interval in the start period"),
+        field("start_period", Duration, Applied, "Initial period during which failures are not counted"),
+        field("start_interval", Duration, Applied, "Interval between checks during the start period"),
     ],
 };
 
@@ -479,7 +480,7 @@ static LOGGING: Object = Object {
 };
 
 static NETWORK_REFERENCE: Object = Object {
-    noun: "a network of a service",
+    noun: "a service network",
     required: &[],
     extensions: true,
     fields: &[
@@ -489,7 +490,7 @@ static NETWORK_REFERENCE: Object = Object {
         field("ipv6_address", Text, Applied, "Fixed IPv6 address, for a service with one task"),
         field("link_local_ips", TEXTS, LINK_LOCAL, "Link-local addresses"),
         field("mac_address", Text, MAC_ADDRESS, "MAC address"),
-        field("driver_opts", DRIVER_OPTIONS, ENDPOINT_OPTIONS, "Options of the driver"),
+        field("driver_opts", DRIVER_OPTIONS, ENDPOINT_OPTIONS, "Driver options"),
         field("priority", Number, Applied, "Order of the interfaces; higher values come first"),
         field("gw_priority", Number, Applied, "Priority for the default route; the highest value wins"),
     ],
@@ -501,7 +502,12 @@ static FILE_REFERENCE: Object = Object {
     extensions: true,
     fields: &[
         field("source", Text, Applied, "Key at the top level"),
-        field("target", Text, Applied, "Path in the container; a relative path of a secret is below `/run/secrets`"),
+        field(
+            "target",
+            Text,
+            Applied,
+            "Path in the container; a secret's relative path is resolved under `/run/secrets`",
+        ),
         field("uid", Text, Applied, "User id of the owner"),
         field("gid", Text, Applied, "Group id of the owner"),
         field("mode", Shape::TextOrNumber, Applied, "Permissions, octal; default `0444`"),
@@ -521,7 +527,7 @@ pub(super) static HOOK: Object = Object {
     ],
 };
 
-/// A hook that runs in a container of its own.
+/// A hook that runs in a separate container.
 static HOOK_BEFORE: Object = Object {
     noun: "a hook",
     required: &[],
@@ -543,17 +549,17 @@ static PROVIDER: Object = Object {
     extensions: true,
     fields: &[
         field("type", Text, PROVIDED, "Type of the provider"),
-        field("options", Entries(&Shape::Either(&[Shape::Scalar, List(&Shape::Scalar)])), PROVIDED, "Its options"),
+        field("options", Entries(&Shape::Either(&[Shape::Scalar, List(&Shape::Scalar)])), PROVIDED, "Provider options"),
     ],
 };
 
 static MODEL_REFERENCE: Object = Object {
-    noun: "a model of a service",
+    noun: "a service model",
     required: &[],
     extensions: true,
     fields: &[
-        field("endpoint_var", Text, MODELS, "Variable with its address"),
-        field("model_var", Text, MODELS, "Variable with its name"),
+        field("endpoint_var", Text, MODELS, "Variable that receives the model's address"),
+        field("model_var", Text, MODELS, "Variable that receives the model's name"),
     ],
 };
 
@@ -595,9 +601,9 @@ static WATCH: Object = Object {
     ],
 };
 
-/// As a hook, which is not run here.
+/// Has the keys of a hook, but is never run.
 static WATCH_EXEC: Object = Object {
-    noun: "a command of a watch rule",
+    noun: "a watch rule command",
     required: &[],
     extensions: true,
     fields: &[
@@ -609,9 +615,8 @@ static WATCH_EXEC: Object = Object {
     ],
 };
 
-/// A secret of a build.
 static BUILD_SECRET: Object = Object {
-    noun: "a secret of a build",
+    noun: "a build secret",
     required: &[],
     extensions: true,
     fields: &[
@@ -632,14 +637,14 @@ static BUILD: Object = Object {
         field("dockerfile", Text, Applied, "Path of the Dockerfile"),
         field("dockerfile_inline", Text, Applied, "Content of the Dockerfile"),
         field("entitlements", List(&Text), BUILD_PRIVILEGES, "Privileges of the build"),
-        field("args", LIST_OR_MAPPING, Applied, "Variables of the build"),
+        field("args", LIST_OR_MAPPING, Applied, "Build arguments"),
         field("ssh", Shape::Either(&[LIST_OR_MAPPING, Text]), Applied, "SSH agents and keys for the build"),
         field("labels", LIST_OR_MAPPING, Applied, "Labels of the image"),
         field("cache_from", List(&Text), Applied, "Sources of cached layers"),
         field("cache_to", List(&Text), Applied, "Destinations of cached layers"),
         field("no_cache", Boolean, Applied, "Ignore the cache"),
         field("no_cache_filter", TEXT_OR_LIST, Applied, "Stages that ignore the cache"),
-        field("additional_contexts", LIST_OR_MAPPING, Applied, "Further contexts by name"),
+        field("additional_contexts", LIST_OR_MAPPING, Applied, "Additional contexts by name"),
         field("network", Text, Applied, "Network of the build"),
         field("provenance", Shape::Either(&[Text, Boolean]), Noted(ATTESTATION_NOTE), "Add a provenance attestation"),
         field("sbom", Shape::Either(&[Text, Boolean]), Noted(ATTESTATION_NOTE), "Add a bill of materials"),
@@ -651,7 +656,7 @@ static BUILD: Object = Object {
         field("privileged", Boolean, BUILD_PRIVILEGES, "All capabilities for the build"),
         field("secrets", List(&Shape::Either(&[Text, Mapping(&BUILD_SECRET)])), Applied, "Secrets of the build"),
         field("tags", List(&Text), Applied, "Additional names of the image"),
-        field("ulimits", ULIMITS, Applied, "Limits of the build"),
+        field("ulimits", ULIMITS, Applied, "Ulimits for the build"),
         field("platforms", List(&Text), Applied, "Target platforms"),
     ],
 };
@@ -665,24 +670,24 @@ static BLKIO: Object = Object {
         field("device_read_iops", List(&Mapping(&BLKIO_LIMIT)), Applied, "Reads per second"),
         field("device_write_bps", List(&Mapping(&BLKIO_LIMIT)), Applied, "Bytes written per second"),
         field("device_write_iops", List(&Mapping(&BLKIO_LIMIT)), Applied, "Writes per second"),
-        field("weight", Integer, BLKIO_WEIGHT_NOTE, "Its weight, from 10 to 1000"),
-        field("weight_device", List(&Mapping(&BLKIO_WEIGHT)), BLKIO_WEIGHT_NOTE, "Its weight on single devices"),
+        field("weight", Integer, BLKIO_WEIGHT_NOTE, "Block I/O weight, from 10 to 1000"),
+        field("weight_device", List(&Mapping(&BLKIO_WEIGHT)), BLKIO_WEIGHT_NOTE, "Weights for individual devices"),
     ],
 };
 
 static BLKIO_LIMIT: Object = Object {
-    noun: "a limit of a device",
+    noun: "a device limit",
     required: &[],
     extensions: false,
-    fields: &[field("path", Text, Applied, "The device"), field("rate", Shape::TextOrNumber, Applied, "The limit")],
+    fields: &[field("path", Text, Applied, "Device path"), field("rate", Shape::TextOrNumber, Applied, "Rate limit")],
 };
 
 static BLKIO_WEIGHT: Object = Object {
-    noun: "a weight of a device",
+    noun: "a device weight",
     required: &[],
     extensions: false,
     fields: &[
-        field("path", Text, Applied, "The device"),
+        field("path", Text, Applied, "Device path"),
         field("weight", Integer, Applied, "The weight, from 10 to 1000"),
     ],
 };

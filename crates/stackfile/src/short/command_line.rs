@@ -1,6 +1,6 @@
 //! Pure. Splits a command line into words like a shell, without expansion.
 
-/// Why a text cannot be split.
+/// Why a command line cannot be split.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum CommandLineError {
     #[error("a quote is not closed")]
@@ -9,7 +9,7 @@ pub(crate) enum CommandLineError {
     Backslash,
 }
 
-/// The words. Single quotes keep everything, double quotes everything but `\"` and `\\`.
+/// Splits a command line into words. Single quotes are literal; double quotes only process `\"` and `\\`.
 pub(crate) fn split(text: &str) -> Result<Vec<String>, CommandLineError> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;
@@ -75,7 +75,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn quoted_words_come_back(words in prop::collection::vec("[^']{0,8}", 0..5)) {
+        fn quoted_words_round_trip(words in prop::collection::vec("[^']{0,8}", 0..5)) {
             let line: Vec<String> = words.iter().map(|word| format!("'{word}'")).collect();
             prop_assert_eq!(split(&line.join(" ")).unwrap(), words);
         }

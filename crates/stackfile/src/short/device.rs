@@ -6,7 +6,7 @@ fn is_word(text: &str, starts: fn(&char) -> bool, within: &[char]) -> bool {
     text.chars().next().is_some_and(|first| starts(&first)) && ends_well && text.chars().all(known)
 }
 
-/// Whether a text names a device in this way.
+/// Whether a string is a CDI device name.
 pub(crate) fn is_name(text: &str) -> bool {
     let Some((kind, name)) = text.split_once('=') else { return false };
     let Some((vendor, class)) = kind.split_once('/') else { return false };
@@ -19,7 +19,7 @@ mod tests {
     use super::is_name;
 
     #[test]
-    fn names_are_told_from_paths() {
+    fn names_are_distinguished_from_paths() {
         for good in ["vendor.com/class=name", "nvidia.com/gpu=0:1", "a/b=0"] {
             assert!(is_name(good), "{good}");
         }

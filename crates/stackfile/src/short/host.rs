@@ -6,7 +6,7 @@ pub(crate) fn parse(text: &str) -> Option<(&str, &str)> {
     Some((name, unbracketed(address)))
 }
 
-/// Without the brackets that IPv6 addresses may have.
+/// Strips the optional brackets around an IPv6 address.
 pub(crate) fn unbracketed(address: &str) -> &str {
     address.strip_prefix('[').and_then(|inner| inner.strip_suffix(']')).unwrap_or(address)
 }

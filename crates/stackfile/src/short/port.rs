@@ -1,13 +1,13 @@
 //! Pure. Short ports: `80`, `8080:80/udp`, `127.0.0.1:8000-8001:80-81`.
 
-/// Why a text is not a port.
+/// Why a string is not a valid port.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum PortError {
     #[error("the container's port is missing")]
     NoTarget,
     #[error("`{0}` is not a port from 1 to 65535 or a range of them")]
     Number(String),
-    #[error("the range of the hosts' ports and the range of the container's ports differ in length")]
+    #[error("the host port range and the container port range differ in length")]
     RangeLengths,
     #[error("`{0}` is not an IP address")]
     Address(String),
@@ -24,7 +24,7 @@ pub(crate) struct ShortPort {
     pub protocol: String,
 }
 
-/// All ports that a short form means, in order.
+/// Expands a short form to its ports, in order.
 pub(crate) fn parse(text: &str) -> Result<Vec<ShortPort>, PortError> {
     let (spec, protocol) = match text.split_once('/') {
         Some((spec, protocol)) => (spec, protocol.to_ascii_lowercase()),
@@ -63,7 +63,7 @@ pub(crate) fn parse(text: &str) -> Result<Vec<ShortPort>, PortError> {
     if published.is_empty() {
         return Ok((first_target..=last_target).map(|target| port(target, None)).collect());
     }
-    // Port 0 asks for any free one.
+    // Port 0 means any free port.
     let (first, last) = if published == "0" { (0, 0) } else { range(published)? };
     if last - first == last_target - first_target {
         return Ok((first_target..=last_target)
@@ -107,14 +107,14 @@ mod tests {
     }
 
     #[test]
-    fn a_range_of_the_hosts_for_one_port_stays_a_range() {
+    fn a_host_range_for_one_port_stays_a_range() {
         assert_eq!(parse("8000-9000:80").unwrap()[0].published.as_deref(), Some("8000-9000"));
         assert_eq!(parse("8000-8002:80-81"), Err(PortError::RangeLengths));
     }
 
     proptest! {
         #[test]
-        fn no_text_panics(text in "[0-9:/\\[\\].a-z-]{0,30}") {
+        fn arbitrary_input_does_not_panic(text in "[0-9:/\\[\\].a-z-]{0,30}") {
             let _ = parse(&text);
         }
     }

@@ -1,6 +1,6 @@
 //! Pure. Short volumes: `/data`, `data:/data`, `./conf:/etc/conf:ro`, also with Windows paths.
 
-/// Why a text is not a volume.
+/// Why a string is not a valid volume.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum VolumeError {
     #[error("it is empty")]
@@ -11,12 +11,12 @@ pub(crate) enum VolumeError {
     TooManyColons,
 }
 
-/// What a short volume says.
+/// A parsed short-form volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ShortVolume {
-    /// A path of the host or the name of a volume.
+    /// A host path or a volume name.
     pub source: Option<String>,
-    /// In the container.
+    /// The path in the container.
     pub target: String,
     /// The source is a path.
     pub bind: bool,
@@ -25,17 +25,16 @@ pub(crate) struct ShortVolume {
     pub propagation: Option<String>,
     pub selinux: Option<String>,
     pub consistency: Option<String>,
-    /// Options that nobody knows.
+    /// Unrecognized options.
     pub unknown: Vec<String>,
 }
 
-/// What a short volume says.
 pub(crate) fn parse(text: &str) -> Result<ShortVolume, VolumeError> {
     if text.is_empty() {
         return Err(VolumeError::Empty);
     }
     let sections = match sections(text, false) {
-        // No option is a path: `C:/data:/data` begins with a drive.
+        // Options are never paths, so `C:/data:/data` must start with a drive letter.
         Ok(sections) if sections.len() <= 3 && !sections.get(2).is_some_and(|third| third.starts_with('/')) => sections,
         _ => sections(text, true)?,
     };
@@ -73,8 +72,8 @@ fn apply(volume: &mut ShortVolume, option: &str) {
     }
 }
 
-/// The parts between colons. A colon after a single letter may be a drive's, and one within `${…}` is the variable's.
-/// `slashes`: whether a drive may be followed by a slash; otherwise `v:/data` is the volume `v`.
+/// Splits at colons, except after a drive letter or inside `${…}`. `slashes` allows a slash after a drive letter;
+/// otherwise `v:/data` refers to the volume `v`.
 fn sections(text: &str, slashes: bool) -> Result<Vec<String>, VolumeError> {
     let mut sections = Vec::new();
     let mut current = String::new();

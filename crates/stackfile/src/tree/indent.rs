@@ -1,22 +1,22 @@
-//! Pure. Brackets and quoted texts may continue on lines with less indentation than YAML allows, as most parsers accept. Such
-//! lines are indented for our parser; their indentation has no meaning.
+//! Pure. Like most parsers, accepts flow collections and quoted strings that continue on lines with less indentation
+//! than YAML allows. Such lines are re-indented for our parser; their indentation has no meaning.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
 use saphyr_parser::ScanError;
 
-/// Each time the text is read from its start again: so many bytes altogether.
+/// Each fix reparses the file from the start; this caps the total bytes parsed.
 const MOST_READ: usize = 8 << 20;
 
-/// A text with lines that were moved.
+/// Source text with some lines re-indented.
 #[derive(Debug)]
 pub(super) struct Moved<'text> {
     original: &'text str,
     pub text: Cow<'text, str>,
-    /// From 1, as the parser counts.
+    /// The re-indented lines, 1-based as in the parser.
     lines: BTreeSet<usize>,
-    /// By so many columns: further than anything in the text is indented.
+    /// The added indentation, deeper than any in the original text.
     by: usize,
     read: usize,
 }
@@ -28,18 +28,18 @@ impl<'text> Moved<'text> {
         Self { original, text: Cow::Borrowed(original), lines: BTreeSet::new(), by, read: 0 }
     }
 
-    /// Where a column is in the original text.
+    /// Maps a column back to the original text.
     pub fn column(&self, line: usize, column: usize) -> usize {
         if self.lines.contains(&line) { column.saturating_sub(self.by) } else { column }
     }
 
-    /// Moves what an error is about. Answers whether that was possible: then the text can be read again.
+    /// Re-indents the lines that caused an error. Returns true if the text should be parsed again.
     pub fn mend(&mut self, error: &ScanError) -> bool {
         let first = error.marker().line();
         let lines = match error.info() {
-            // In a block such a line would end the block, so this is between brackets.
+            // In block context such a line would end the block, so it must be inside brackets.
             "invalid indentation" | "invalid indentation in flow construct" => first..first + 1,
-            // The error is where the text begins.
+            // The error points to the start of the string.
             "invalid indentation in quoted scalar" => {
                 let column = self.column(first, error.marker().col());
                 first + 1..first + 1 + lines_of_quoted(self.original, first, column)
@@ -65,7 +65,7 @@ impl<'text> Moved<'text> {
     }
 }
 
-/// In how many further lines a quoted text goes on that begins in this line and column.
+/// The number of continuation lines of the quoted string that starts at this position.
 fn lines_of_quoted(text: &str, line: usize, column: usize) -> usize {
     let from_line = text.split_inclusive('\n').take(line.saturating_sub(1)).map(str::len).sum::<usize>();
     let mut characters = text[from_line..].chars().skip(column);
@@ -74,9 +74,9 @@ fn lines_of_quoted(text: &str, line: usize, column: usize) -> usize {
     while let Some(character) = characters.next() {
         match character {
             '\n' => lines += 1,
-            // What is escaped ends nothing; a line end that is escaped is one all the same.
+            // An escaped character never ends the string, but an escaped newline still counts as a line.
             '\\' if quote == '"' => lines += usize::from(characters.next() == Some('\n')),
-            // A doubled `'` is one in the text.
+            // `''` is an escaped single quote.
             '\'' if quote == '\'' && characters.clone().next() == Some('\'') => drop(characters.next()),
             _ if character == quote => break,
             _ => {}

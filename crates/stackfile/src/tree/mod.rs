@@ -11,16 +11,16 @@ use indexmap::IndexMap;
 
 use crate::diagnostic::Place;
 
-/// One value and where it was written.
+/// A value and its source location.
 #[derive(Debug, Clone)]
 pub(crate) struct Node {
     pub value: Value,
     pub place: Place,
-    /// What its tag says about merging.
+    /// The merge directive from its tag.
     pub directive: Option<Directive>,
-    /// What was written, where that is not what the value prints as: `0644`, `${PORT}`.
+    /// The source text, if it differs from the printed value: `0644`, `${PORT}`.
     pub written: Option<Box<str>>,
-    /// It holds what variables gave, which a diagnostic does not quote.
+    /// The value contains interpolated variables, so diagnostics must not quote it.
     pub interpolated: bool,
     /// A scalar without quotes.
     pub plain: bool,
@@ -41,19 +41,19 @@ pub(crate) enum Value {
 /// Keys in the order of the file.
 pub(crate) type Mapping = IndexMap<String, Entry>;
 
-/// One value of a mapping and the place of its key.
+/// A mapping value and the span of its key.
 #[derive(Debug, Clone)]
 pub(crate) struct Entry {
     pub key_place: Place,
     pub node: Node,
 }
 
-/// What a tag says about merging.
+/// A tag that controls merging.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Directive {
-    /// `!reset`: the value of the files before is removed.
+    /// `!reset`: removes the value from earlier files.
     Reset,
-    /// `!override`: the value of the files before is replaced and not merged.
+    /// `!override`: replaces the value from earlier files instead of merging with it.
     Override,
 }
 
@@ -86,7 +86,7 @@ impl Node {
         Self::new(Value::Mapping(mapping), place)
     }
 
-    /// A text made from a part of this node: it has its place and its manners.
+    /// A string node for a part of this node, with the same span and flags.
     pub fn part(&self, text: impl Into<String>) -> Self {
         let mut node = Self::text(text, self.place);
         node.interpolated = self.interpolated;
@@ -128,13 +128,13 @@ impl Node {
         matches!(self.value, Value::Null)
     }
 
-    /// The value of `key`, where this is a mapping that has it.
+    /// The value of `key`, if this is a mapping that contains it.
     pub fn get(&self, key: &str) -> Option<&Self> {
         self.as_mapping()?.get(key).map(|entry| &entry.node)
     }
 
-    /// A scalar as text, as Docker Compose prints numbers and booleans in environments and labels. `None` for null,
-    /// sequences and mappings.
+    /// A scalar as a string, formatted as Docker Compose formats numbers and booleans in environments and labels.
+    /// `None` for null, sequences and mappings.
     pub fn scalar_text(&self) -> Option<String> {
         match &self.value {
             Value::Text(text) => Some(text.clone()),
@@ -145,7 +145,7 @@ impl Node {
         }
     }
 
-    /// What it is, for messages: `a list`, `the number 5`, `` `abc` ``. Never what a variable gave.
+    /// Describes the value for messages: `a list`, `the number 5`, `` `abc` ``. Never includes interpolated values.
     pub fn described(&self) -> String {
         match &self.value {
             Value::Boolean(_) | Value::Integer(_) | Value::Float(_) | Value::Text(_) if self.interpolated => {
@@ -156,11 +156,11 @@ impl Node {
             Value::Mapping(_) => "a mapping".to_owned(),
             Value::Boolean(_) => format!("the boolean {}", self.quoted()),
             Value::Integer(_) | Value::Float(_) => format!("the number {}", self.quoted()),
-            Value::Text(_) => format!("the text {}", self.quoted()),
+            Value::Text(_) => format!("the string {}", self.quoted()),
         }
     }
 
-    /// A scalar in backquotes as it was written, shortened. Never what a variable gave.
+    /// A scalar as written, in backticks and truncated. Never includes interpolated values.
     pub fn quoted(&self) -> String {
         let text = match &self.written {
             Some(written) => written.to_string(),
@@ -183,7 +183,7 @@ pub(crate) fn shortened(text: &str) -> String {
 }
 
 impl Node {
-    /// As a JSON value, for printing and comparing. Not-a-number and infinities, which JSON lacks, become texts.
+    /// Converts to JSON, for printing and comparing. NaN and infinities, which JSON lacks, become strings.
     pub fn to_json(&self) -> serde_json::Value {
         match &self.value {
             Value::Null => serde_json::Value::Null,
@@ -200,7 +200,7 @@ impl Node {
     }
 }
 
-/// Adds a value that no file has, at the place of what gave rise to it.
+/// Inserts a synthesized value, with the span of the node that it derives from.
 pub(crate) fn insert(mapping: &mut Mapping, key: &str, node: Node) {
     let key_place = node.place;
     mapping.insert(key.to_owned(), Entry { key_place, node });

@@ -9,16 +9,16 @@ use super::{Directive, Entry, Mapping, Node, Value, scalar};
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Place, Problem};
 
-/// The longest text that is read, in bytes.
+/// The maximum file size in bytes.
 const MOST_BYTES: usize = 4 << 20;
-/// The deepest nesting. Real files stay below 12; the walks over the tree are recursive.
+/// The maximum nesting depth, because tree walks are recursive. Real files stay below 12.
 const MOST_DEPTH: usize = 64;
-/// The most values of a file after its aliases are expanded.
+/// The maximum number of values in a file after alias expansion.
 const MOST_VALUES: usize = 150_000;
-/// The most text of a file after its aliases are expanded, in bytes.
+/// The maximum total string size in a file after alias expansion, in bytes.
 const MOST_TEXT: usize = 32 << 20;
 
-/// The documents of a text; an empty one is `Null`. `None` when it is not readable; the journal says why.
+/// Parses a file's documents; an empty one is `Null`. Returns `None` on errors, which are reported in the journal.
 pub(crate) fn read(text: &str, file: u32, journal: &mut Journal) -> Option<Vec<Node>> {
     let start = Place { file, line: 1, column: 1, length: 1 };
     if text.len() > MOST_BYTES {
@@ -27,7 +27,7 @@ pub(crate) fn read(text: &str, file: u32, journal: &mut Journal) -> Option<Vec<N
                 Code::TooLarge,
                 start,
                 &Path::Root,
-                format!("the file has {} bytes, and {MOST_BYTES} are the most that is read", text.len()),
+                format!("the file is {} bytes; the limit is {MOST_BYTES}", text.len()),
             )
             .hint("a stack file holds definitions; put data into an image, a volume or an environment file"),
         );
@@ -61,17 +61,17 @@ struct Reader<'input> {
     parser: Parser<'input, StrInput<'input>>,
     file: u32,
     moved: &'input Moved<'input>,
-    /// Why the parser went no further.
+    /// The error that stopped the parser.
     refused: Option<ScanError>,
     anchors: HashMap<usize, (Node, Size)>,
     spent: Size,
 }
 
-/// How much a node is, itself included.
+/// The size of a node, including itself.
 #[derive(Clone, Copy, Default)]
 struct Size {
     values: usize,
-    /// Of its texts, in bytes.
+    /// The total size of its strings, in bytes.
     text: usize,
 }
 
@@ -102,12 +102,14 @@ impl<'input> Reader<'input> {
         }
     }
 
-    /// What looks like a space and is none, at most one line before the place where the text stopped to be YAML.
+    /// A hint about a no-break space on the line of a syntax error or the line before it.
     fn no_break_space(&self, line: u32) -> Option<String> {
         let line = usize::try_from(line).ok()?;
         let mut near = self.moved.text.lines().zip(1..).skip(line.saturating_sub(2)).take(2);
         let (_, number) = near.find(|(text, _)| text.contains('\u{a0}'))?;
-        Some(format!("line {number} has a no-break space (U+00A0), as web pages have: type a plain space in its place"))
+        Some(format!(
+            "line {number} has a no-break space (U+00A0), often copied from web pages: replace it with a plain space"
+        ))
     }
 
     fn next(&mut self) -> Read<(Event<'input>, Place)> {
@@ -152,7 +154,7 @@ impl<'input> Reader<'input> {
         }
     }
 
-    /// The node that begins with `event`, and how much it is.
+    /// Parses the node that starts with `event`, and returns it with its size.
     fn node(&mut self, event: Event<'input>, place: Place, depth: usize, journal: &mut Journal) -> Read<(Node, Size)> {
         if depth > MOST_DEPTH {
             return Err(Box::new(too_deep(place)));
@@ -162,11 +164,11 @@ impl<'input> Reader<'input> {
             Event::Alias(id) => {
                 let Some(size) = self.anchors.get(&id).map(|(_, size)| *size) else {
                     return Err(Box::new(
-                        Problem::new(Code::Syntax, place, &Path::Root, "this alias stands inside of its own anchor")
-                            .hint("an alias can only repeat a complete value above it"),
+                        Problem::new(Code::Syntax, place, &Path::Root, "this alias is inside its own anchor")
+                            .hint("an alias can only refer to a complete value above it"),
                     ));
                 };
-                // Before it is copied.
+                // Check the limits before copying.
                 self.count(size, place)?;
                 let node = self.anchors.get(&id).map_or_else(|| Node::null(place), |(node, _)| node.clone());
                 return Ok((node, size));
@@ -217,7 +219,7 @@ impl<'input> Reader<'input> {
         };
         Err(Box::new(
             Problem::new(Code::TooLarge, place, &Path::Root, message)
-                .hint("aliases of aliases multiply; write the repeated part once"),
+                .hint("nested aliases grow exponentially; write the repeated part once"),
         ))
     }
 
@@ -246,7 +248,7 @@ impl<'input> Reader<'input> {
                         Code::KeyNotText,
                         key_place,
                         &Path::Root,
-                        format!("a key is a text, and this one is {}", key.described()),
+                        format!("a key must be a string, but this one is {}", key.described()),
                     )
                     .hint("put the key in quotes if it is meant as a name"),
                 );
@@ -258,9 +260,9 @@ impl<'input> Reader<'input> {
                         Code::DuplicateKey,
                         key_place,
                         &Path::Root,
-                        format!("the key `{}` is here a second time", super::shortened(&name)),
+                        format!("duplicate key `{}`", super::shortened(&name)),
                     )
-                    .hint(format!("it is first in line {}; keep one of them", first.key_place.line)),
+                    .hint(format!("it first appears on line {}; keep one of them", first.key_place.line)),
                 );
                 continue;
             }
@@ -276,7 +278,7 @@ impl<'input> Reader<'input> {
         Ok((mapping, size))
     }
 
-    /// The mappings that a `<<` names, the first of which wins.
+    /// Collects the mappings that a `<<` references. The first one takes precedence.
     fn collect_merged(node: Node, merged: &mut Vec<Node>, journal: &mut Journal) {
         let place = node.place;
         match node.value {
@@ -284,7 +286,7 @@ impl<'input> Reader<'input> {
             Value::Sequence(items) if items.iter().all(|item| item.as_mapping().is_some()) => merged.extend(items),
             Value::Null => {}
             _ => journal.push(
-                Problem::new(Code::BadMergeKey, place, &Path::Root, "`<<` merges mappings, and this is none")
+                Problem::new(Code::BadMergeKey, place, &Path::Root, "`<<` merges mappings, but this is not a mapping")
                     .hint("write `<<: *name`, or `<<: [*first, *second]`, where each name is the anchor of a mapping"),
             ),
         }
@@ -354,7 +356,7 @@ fn tagged_scalar(text: &str, plain: bool, tag: &Tag, place: Place, journal: &mut
         let fitting = match (tag.suffix.as_str(), &resolved) {
             ("str", _) => return Value::Text(text.to_owned()),
             ("int", Value::Integer(_)) | ("bool", Value::Boolean(_)) | ("null", Value::Null) => Some(resolved),
-            #[allow(clippy::cast_precision_loss, reason = "a number that is asked for as floating point")]
+            #[allow(clippy::cast_precision_loss, reason = "the tag explicitly requests a float")]
             ("float", Value::Integer(number)) => Some(Value::Float(*number as f64)),
             ("binary", _) => {
                 let encoded: String = text.split_whitespace().collect();
@@ -379,15 +381,16 @@ fn unknown_tag(tag: &Tag, place: Place, journal: &mut Journal) {
             Code::UnknownTag,
             place,
             &Path::Root,
-            format!("the tag `{}` means nothing for this value", super::shortened(&name)),
+            format!("the tag `{}` is not valid for this value", super::shortened(&name)),
         )
         .hint(
-            "known tags are `!reset`, `!override` and YAML's own, such as `!!str`; quote a text that begins with `!`",
+            "supported tags are `!reset`, `!override` and YAML's own, such as `!!str`; quote a string that starts \
+             with `!`",
         ),
     );
 }
 
-/// The name that a key is, if it is one. Booleans and numbers are none, as for Docker Compose.
+/// A key as a string. Booleans and numbers are not valid keys, as in Docker Compose.
 fn key_name(key: &Node) -> Option<String> {
     key.as_text().map(str::to_owned)
 }
@@ -397,15 +400,18 @@ fn syntax_hint(info: &str) -> Option<&'static str> {
     if info.contains("tab") {
         Some("indent with spaces; YAML allows no tabs there")
     } else if info.contains("indent") || info.contains("block mapping") || info.contains("block collection") {
-        Some("keys of one mapping begin in the same column, and a key is followed by a colon and a space")
+        Some("keys of one mapping must start in the same column, and each must be followed by a colon and a space")
     } else if info.contains("simple key") || info.contains("':'") || info.contains("mapping values") {
-        Some("a key is followed by a colon and a space; put a text that contains `: ` in quotes")
+        Some("a key must be followed by a colon and a space; quote a string that contains `: `")
     } else if info.contains("quoted") || info.contains("eof") || info.contains("end of stream") {
-        Some("a quote or a bracket that was opened before is not closed")
+        Some("an earlier quote or bracket is not closed")
     } else if info.contains("anchor") || info.contains("alias") {
-        Some("an alias `*name` repeats the value marked with `&name` above it; quote text that begins with `*` or `&`")
+        Some(
+            "an alias `*name` repeats the value marked with `&name` above it; quote a string that starts with `*` \
+             or `&`",
+        )
     } else if info.contains("cannot start") || info.contains("unexpected character") {
-        Some("a text that begins with a special character needs quotes")
+        Some("a string that starts with a special character needs quotes")
     } else {
         None
     }
@@ -416,7 +422,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn brackets_and_quoted_texts_may_go_on_further_left() {
+    fn flow_collections_and_quoted_strings_may_be_under_indented() {
         let text = "a:\n  b: [\n    x,\n  ]\n  c: \"one\n\n two\\\n  three\"\n  d: 'it''s\nhere'\n  e: {\nf: 1\n}\n  g:\ttab\n";
         let expected =
             serde_json::json!([{"a": {"b": ["x"], "c": "one\ntwothree", "d": "it's here", "e": {"f": 1}, "g": "tab"}}]);
@@ -436,7 +442,7 @@ mod tests {
     }
 
     #[test]
-    fn merge_keys_give_way_to_own_keys() {
+    fn explicit_keys_override_merged_keys() {
         let text = "a: &a {x: 1, y: 2}\nb: &b {y: 3, z: 4}\nc: {<<: [*a, *b], x: 9}\n";
         let read = read_json(text).unwrap();
         assert_eq!(read[0]["c"], serde_json::json!({"x": 9, "y": 2, "z": 4}));
@@ -466,7 +472,7 @@ mod tests {
     }
 
     #[test]
-    fn a_key_twice_and_a_key_that_is_a_number_are_refused() {
+    fn duplicate_and_numeric_keys_are_rejected() {
         let errors = read_json("a: 1\na: 2\n3: 4\n").unwrap_err();
         assert!(errors[0].contains("a.yml:2:1: error E0103"), "{errors:?}");
         assert!(errors[1].contains("a.yml:3:1: error E0106"), "{errors:?}");

@@ -27,7 +27,7 @@ pub(crate) fn resolve(text: &str) -> Value {
     Value::Text(text.to_owned())
 }
 
-/// Decimal, `0x…`, `0o…`, `0b…`, and octal after a mere `0`; underscores between digits do not count.
+/// Parses decimal, `0x…`, `0o…`, `0b…`, and octal with a leading `0`. Underscores between digits are ignored.
 pub(crate) fn integer(text: &str) -> Option<i64> {
     let digits: String = text.chars().filter(|character| *character != '_').collect();
     let (negative, digits) = match digits.strip_prefix('-') {
@@ -75,7 +75,7 @@ fn float(text: &str) -> Option<f64> {
     digits.parse().ok()
 }
 
-/// As Go prints it with `%v`: the fewest digits that read back, with an exponent from 1e21 and below 1e-4.
+/// Formats like Go's `%v`: the shortest digits that round-trip, with an exponent from 1e21 and below 1e-4.
 pub(crate) fn print_float(value: f64) -> String {
     if value.is_nan() {
         return "NaN".to_owned();
@@ -93,7 +93,7 @@ pub(crate) fn print_float(value: f64) -> String {
     format!("{value}")
 }
 
-/// What YAML 1.1 calls booleans beside `true` and `false`, in the spellings that Docker Compose accepts.
+/// Parses the YAML 1.1 booleans other than `true` and `false`, in the spellings that Docker Compose accepts.
 pub(crate) fn old_boolean(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "y" | "yes" | "on" | "1" | "t" => Some(true),

@@ -30,7 +30,7 @@ struct Case {
     json: Value,
 }
 
-/// Reads files of the disk: what the command line does for real.
+/// Reads files from disk, as the CLI does.
 struct Disk {
     current: PathBuf,
 }
@@ -83,7 +83,7 @@ fn hosts(list: &Value) -> Value {
     json!(hosts)
 }
 
-/// The reference leaves out that an environment file is required, which is the default.
+/// The reference omits `required: true` for environment files, because it is the default.
 fn leave_out_defaults(value: &mut Value) {
     match value {
         Value::Object(object) => {
@@ -127,7 +127,7 @@ impl Case {
 
     fn environment(&self) -> Environment {
         let variables = self.json["env"].as_object().cloned().unwrap_or_default();
-        // The reference's tests run with this one set, which the data does not keep.
+        // The reference's tests run with `HOME` set, which the case data does not record.
         let home = (self.text("op") == "load").then(|| ("HOME".to_owned(), "/home/foo".to_owned()));
         home.into_iter()
             .chain(variables.into_iter().filter_map(|(name, value)| Some((name, self.resolved(value.as_str()?)))))
@@ -166,7 +166,7 @@ impl Case {
         let profiles = self.texts("profiles");
         let current = if self.text("cwd").is_empty() { directory.clone() } else { self.resolved(self.text("cwd")) };
         let reader = Disk { current: PathBuf::from(current) };
-        // Without a working directory there is nothing to take a name from.
+        // Without a working directory there is no default name.
         let nameless = self.text("op") == "load" && self.text("working_dir").is_empty();
         let source = Source {
             files: &files,
@@ -192,7 +192,7 @@ impl Case {
             services: self.texts("selected_services"),
             prune: self.flag("prune"),
         };
-        // A name that is not imperative is what the reference falls back to.
+        // A non-imperative name is only the reference's fallback.
         let named = self.inputs().iter().any(|(_, text)| text.lines().any(|line| line.starts_with("name:")));
         let imperative = self.flag("project_name_imperative") || !named;
         let name = self.json["options"]["project_name"].as_str().filter(|_| imperative);
@@ -223,8 +223,8 @@ impl Case {
     }
 
     fn interpolate(&self) -> Outcome {
-        // The paths of these cases are those of no stack file, but for the section that they begin with. Casts are
-        // what the types of keys do: `replicas` and `required` in place of the case's own paths.
+        // Except for their first section, these cases use paths that no stack file has. Here casts follow from key
+        // types, so use `replicas` and `required` instead of the case's own paths.
         if !self.json["input"]["foo"]["replicas"].is_null() {
             return self.casts();
         }
@@ -307,12 +307,12 @@ impl Case {
 
     fn normalize(&self) -> Outcome {
         let options = CanonicalOptions { normalize: true, ..Self::bare() };
-        // The reference's test calls this step alone, with a name that no loader takes.
+        // The reference's test calls only this step, with a name that no loader accepts.
         let text = self.json["input"].to_string().replace("myProject", "myproject");
         self.canonical(&[("input.json".to_owned(), text)], None, &options)
     }
 
-    /// What `stack check --docker-stack` adds.
+    /// Runs the extra checks of `stack check --docker-stack`.
     fn check_docker_stack(inputs: &[(String, String)]) -> Result<(), String> {
         let files: Vec<SourceFile<'_>> = inputs.iter().map(|(name, text)| SourceFile { name, text }).collect();
         let said = docker_stack(&files);
@@ -320,7 +320,7 @@ impl Case {
     }
 
     fn schema(&self) -> Outcome {
-        // docker/cli is told the version beside the file.
+        // docker/cli receives the version separately from the file.
         if let Some(version) = self.json["schema_version"].as_str().filter(|version| !version.is_empty()) {
             Self::check_docker_stack(&[("input.json".to_owned(), json!({ "version": version }).to_string())])?;
         }
@@ -373,7 +373,7 @@ impl Case {
         }
     }
 
-    /// What is expected, in long form where the case writes a short one.
+    /// The expected value, expanded to long form if the case uses a short one.
     fn expected_value(&self, value: &Value) -> Result<Value, String> {
         match self.text("op") {
             "normalize" => {
@@ -386,7 +386,7 @@ impl Case {
 
     fn compared(&self, value: Value) -> Outcome {
         match self.text("op") {
-            // A cast gives a number where the reference keeps the text that it was given.
+            // A cast yields a number where the reference keeps the input string.
             "transform" if self.text("fn") == "portDefaults" => {
                 let mut value = value;
                 if let Some(number) = value["published"].as_str().and_then(|text| text.parse::<i64>().ok()) {
@@ -398,8 +398,8 @@ impl Case {
         }
     }
 
-    /// The whole canonical output of the reference implementation, where the case has it. It leaves out extensions
-    /// within some resources, and all models.
+    /// Compares with the reference implementation's full canonical output, if the case has it. That output omits
+    /// extensions within some resources, and all models.
     fn reference(&self, value: &Value) -> Result<(), String> {
         let Ok(text) = std::fs::read_to_string(self.directory.join("reference.json")) else { return Ok(()) };
         let reference: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
@@ -451,7 +451,7 @@ impl Case {
         Ok(())
     }
 
-    /// A stack of docker/cli keeps the obsolete `version` and has no name, which this loader gives it.
+    /// A docker/cli stack keeps the obsolete `version` and has no name, whereas this loader adds one.
     fn with_the_version_of(&self, wanted: &Value, mut found: Value) -> Value {
         if self.text("cwd").contains("docker-cli")
             && let (Some(wanted), Some(found)) = (wanted.as_object(), found.as_object_mut())
@@ -463,8 +463,8 @@ impl Case {
         found
     }
 
-    /// What docker/cli writes otherwise and means the same: the published port as a number, defaults of ports and the
-    /// target of a secret left out, lists sorted.
+    /// Normalizes to docker/cli's equivalent output: a numeric published port, no port defaults or secret target, and
+    /// sorted lists.
     fn as_docker_cli_writes(&self, mut found: Value) -> Value {
         let services = found.pointer_mut("/services").and_then(Value::as_object_mut);
         for service in services.into_iter().flat_map(|services| services.values_mut()) {

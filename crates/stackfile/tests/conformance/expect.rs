@@ -3,7 +3,7 @@
 
 use serde_json::Value;
 
-/// Without nulls, empty collections and `false`.
+/// Removes nulls, empty collections and `false`.
 pub fn pruned(value: &Value) -> Value {
     match value {
         Value::Object(object) => Value::Object(
@@ -27,7 +27,7 @@ pub fn is_nothing(value: &Value) -> bool {
     }
 }
 
-/// The place and the values of the first difference.
+/// The path and values of the first difference.
 pub fn difference(expected: &Value, actual: &Value, at: &str) -> Option<String> {
     match (expected, actual) {
         (Value::Object(expected), Value::Object(actual)) => {
@@ -60,7 +60,7 @@ pub fn difference(expected: &Value, actual: &Value, at: &str) -> Option<String> 
     }
 }
 
-/// The first difference, empty things aside.
+/// Fails on the first difference, ignoring empty values.
 pub fn same(expected: &Value, actual: &Value) -> Result<(), String> {
     match difference(&pruned(expected), &pruned(actual), "") {
         None => Ok(()),

@@ -49,7 +49,7 @@ fn main() {
     libtest_mimic::run(&arguments, trials).exit();
 }
 
-/// Every listed case exists, once, with a reason, and few are not applicable.
+/// Checks that every listed case exists, is listed once with a reason, and that few are marked not applicable.
 fn lists_are_true(
     ids: &[String],
     not_applicable: &BTreeMap<String, String>,

@@ -2,15 +2,15 @@
 
 use std::fmt::Write;
 
-/// One stack file with what it reads, and the code of a diagnostic that it must end in.
+/// A stack file with its additional files, and the diagnostic code that it must produce.
 pub struct Input {
-    /// What it is, for messages.
+    /// A description for failure messages.
     pub what: &'static str,
     /// The stack file.
     pub text: String,
-    /// Further files, by name.
+    /// Additional files, by name.
     pub further: Vec<(String, String)>,
-    /// Among the diagnostics.
+    /// Must appear among the diagnostics.
     #[allow(dead_code, reason = "the benchmark shares these inputs and only measures them")]
     pub code: &'static str,
 }
@@ -26,7 +26,7 @@ impl Input {
     }
 }
 
-/// Lines from numbers.
+/// Generates one line per number.
 fn lines(from: usize, to: usize, line: impl Fn(usize) -> String) -> String {
     (from..to).fold(String::new(), |mut text, number| {
         let _ = writeln!(text, "{}", line(number));
@@ -34,7 +34,6 @@ fn lines(from: usize, to: usize, line: impl Fn(usize) -> String) -> String {
     })
 }
 
-/// All of them.
 pub fn all() -> Vec<Input> {
     [alias_bombs(), large_files(), deep_files(), files_that_read_files(), extensions(), variables(), ports(), floods()]
         .into_iter()
@@ -94,7 +93,7 @@ fn deep_files() -> Vec<Input> {
 }
 
 fn files_that_read_files() -> Vec<Input> {
-    // Every file includes the next one thrice, under two names for one file.
+    // Every file includes the next one three times, under two names for the same file.
     let tree = (0..40).fold(input("a tree of includes", "E0403", "include: [t0.yml]".to_owned()), |tree, level| {
         let next = level + 1;
         tree.with(&format!("t{level}.yml"), format!("include: [t{next}.yml, ./t{next}.yml, t{next}.yml]"))
@@ -113,7 +112,7 @@ fn files_that_read_files() -> Vec<Input> {
 }
 
 fn extensions() -> Vec<Input> {
-    // From the last to the first, so that none is extended before it is needed.
+    // Reverse order, so that no service is resolved before it is needed.
     let mut chain: Vec<String> =
         (1..5_000).map(|number| format!("  s{number}: {{extends: s{}}}", number - 1)).collect();
     chain.reverse();

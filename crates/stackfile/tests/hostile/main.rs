@@ -14,12 +14,12 @@ use stack_stackfile::{Environment, Source, SourceFile, parse};
 #[global_allocator]
 static COUNTING: memory::Counting = memory::Counting;
 
-/// What an optimised build does within a second (docs/benchmarks.md) may take longer in this one, on a busy machine.
+/// An optimised build takes under a second (docs/benchmarks.md); this allows for a debug build on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(20);
-/// The most memory that may be allocated at once beside the input, in bytes.
+/// The maximum peak allocation in bytes, excluding the input.
 const MOST_MEMORY: usize = 256 << 20;
 
-/// Memory is the whole program's: one input at a time.
+/// Memory is measured per process, so inputs run one at a time.
 static ONE: Mutex<()> = Mutex::new(());
 
 fn check(input: &inputs::Input) {
@@ -45,12 +45,12 @@ fn check(input: &inputs::Input) {
 }
 
 #[test]
-fn every_one_ends_in_a_diagnostic() {
+fn every_hostile_input_produces_a_diagnostic() {
     inputs::all().iter().for_each(check);
 }
 
 #[test]
-fn a_large_file_of_a_friend_is_accepted() {
+fn a_large_valid_file_is_accepted() {
     let _one = ONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let text = inputs::large();
     assert!((1_000_000..1_400_000).contains(&text.len()), "{} bytes", text.len());

@@ -6,11 +6,11 @@ use stack_stackfile::{
     Canonical, CanonicalOptions, Environment, Source, SourceFile, canonical, dotenv, parse, render_all, sarif,
 };
 
-/// Parts of an input are divided by this: the stack file, one over it, an environment file.
+/// Separates the parts of an input: the stack file, an override file and an environment file.
 pub const DIVIDER: char = '\0';
 
-/// Puts an input through everything. Panics when a promise does not hold: an answer without a diagnostic, a diagnostic
-/// outside of its file, a canonical form that does not parse to itself.
+/// Runs an input through every entry point. Panics on a failure without a diagnostic, a diagnostic outside its file, or
+/// a canonical form that does not round-trip.
 pub fn survive(input: &str) {
     let parts: Vec<&str> = input.splitn(3, DIVIDER).collect();
     let environment: Environment = [("TAG".to_owned(), "1.27".to_owned())].into_iter().collect();
