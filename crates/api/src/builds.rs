@@ -1,4 +1,4 @@
-//! Builds of images on a host: what is asked for, and what happens.
+//! Requests and progress events for image builds on a host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,30 +10,30 @@ use utoipa::ToSchema;
 use crate::ErrorBody;
 use crate::views::ImageView;
 
-/// The first protocol whose hosts read hard links in the list of a build context.
+/// The first protocol in which hosts accept hard links in a build context listing.
 pub const LISTS_HARD_LINKS: u32 = 8;
-/// Part of each identity. Raise it with the version of the builder's cache keys, so that no older image counts as built.
+/// Part of every build identity. Increment it with the builder's cache key version, so that older images are rebuilt.
 const IDENTITY_VERSION: u32 = 2;
-/// The hexadecimal digits of each half of a [`KnownBuild`].
+/// The number of hex digits in each half of a [`KnownBuild`].
 const HALF: usize = 32;
 
 /// `POST /v1/nodes/{node}/build`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct BuildImageRequest {
-    /// Names of the image. The cluster learns them.
+    /// The image's tags, which are registered in the cluster.
     pub names: Vec<String>,
     /// The Dockerfile.
     pub dockerfile: BuildFile,
-    /// The files, as the host answered to their list.
+    /// The context id that the host returned for the file listing.
     pub context: Digest,
-    /// Further contexts by name.
+    /// Additional build contexts by name.
     #[serde(default)]
     pub contexts: BTreeMap<String, BuildContext>,
     /// Build arguments.
     #[serde(default)]
     pub arguments: BTreeMap<String, String>,
-    /// The stage to build. Otherwise the last.
+    /// The stage to build; defaults to the last one.
     #[serde(default)]
     pub target: Option<String>,
     /// Labels of the image.
@@ -45,7 +45,7 @@ pub struct BuildImageRequest {
     /// Stages whose steps run without the cache.
     #[serde(default)]
     pub no_cache_stages: BTreeSet<String>,
-    /// Base images are pulled although the host has them.
+    /// Pull base images even if the host has them.
     #[serde(default)]
     pub pull: bool,
     /// `default`, `none` or `host`.
@@ -54,25 +54,25 @@ pub struct BuildImageRequest {
     /// The size of `/dev/shm` in bytes.
     #[serde(default)]
     pub shm_bytes: Option<u64>,
-    /// Limits of processes, by name.
+    /// Resource limits for `RUN` instructions, by name.
     #[serde(default)]
     pub ulimits: BTreeMap<String, Ulimit>,
     /// Entries of `/etc/hosts`: names and addresses.
     #[serde(default)]
     pub hosts: Vec<(String, String)>,
-    /// The platform of the image, such as `linux/amd64`: that of the host.
+    /// The image's platform, such as `linux/amd64`, which is the host's platform.
     #[serde(default)]
     pub platform: Option<String>,
-    /// Several platforms. The names mean an index of their images then.
+    /// Several target platforms. The tags then refer to an index of their images.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub platforms: Vec<String>,
     /// Secrets by their id, as base64.
     #[serde(default)]
     pub secrets: BTreeMap<String, Content>,
-    /// Names of the client's SSH agents. It gets their messages as lines, and answers them.
+    /// The names of the client's SSH agents. The client receives their messages as lines and responds to them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub ssh: BTreeSet<String>,
-    /// Caches of other hosts to read: names of images, or `type=registry,ref=NAME`.
+    /// External caches to read: image names, or `type=registry,ref=NAME`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub cache_from: Vec<String>,
     /// Caches to write: `type=registry,ref=NAME`, or `type=inline`.
@@ -84,7 +84,7 @@ pub struct BuildImageRequest {
 }
 
 impl BuildImageRequest {
-    /// The digest of all in the request that decides about the image. As for steps in the cache, secrets do not count.
+    /// The digest of everything in the request that determines the image. As in the step cache, secrets are excluded.
     #[must_use]
     pub fn identity(&self) -> Digest {
         let decisive = Self {
@@ -99,33 +99,35 @@ impl BuildImageRequest {
             credentials: BTreeMap::new(),
             ..self.clone()
         };
-        // Texts, numbers and maps of texts always have a JSON form.
+        // Strings, numbers and string maps always serialize to JSON.
         Digest::of(&serde_json::to_vec(&(IDENTITY_VERSION, decisive)).unwrap_or_default())
     }
 }
 
-/// What the cluster stores about the build of a tag. The first half of the digest is of the request, the second of the base images
-/// that the host had by their tags. So a client can compare the request alone if the next host has none of these images.
+/// The build identity that the cluster stores for a tag. The first half of the digest covers the request, and the
+/// second the base images that the host resolved by tag. A client can therefore compare only the request if the next
+/// host has none of these images.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KnownBuild(pub Digest);
 
 impl KnownBuild {
-    /// `identity`: that of the request. `bases`: the manifests of base images, by their full names.
+    /// `identity` is the request's identity; `bases` maps the full names of base images to their manifests.
     #[must_use]
     pub fn new(identity: &Digest, bases: &BTreeMap<String, Digest>) -> Self {
-        // A map of texts always has a JSON form.
+        // A string map always serializes to JSON.
         let bases = Digest::of(&serde_json::to_vec(bases).unwrap_or_default());
         let digits: String = identity.hex().chars().take(HALF).chain(bases.hex().chars().take(HALF)).collect();
         Digest::from_hex(&digits).map_or_else(|_| Self::unrepeatable(), Self)
     }
 
-    /// A build with files from a URL or a branch. Only the next build can tell whether they changed, so no request matches it.
+    /// A build that uses files from a URL or a branch. Only another build can detect changes to them, so no request
+    /// matches it.
     #[must_use]
     pub fn unrepeatable() -> Self {
         Self(Digest::of(b"unrepeatable"))
     }
 
-    /// Whether a request with this identity made it.
+    /// Whether it was built from a request with this identity.
     #[must_use]
     pub fn is_of(&self, identity: &Digest) -> bool {
         self.0.hex().get(..HALF) == identity.hex().get(..HALF)
@@ -140,49 +142,49 @@ pub struct BuildFile {
     pub name: String,
     /// Its content, as base64.
     pub content: Content,
-    /// The `.dockerignore` file that the client applied, for checks.
+    /// The `.dockerignore` file that the client applied, for build checks.
     #[serde(default)]
     pub ignore: Option<Content>,
 }
 
-/// A further context of a build.
+/// An additional build context.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BuildContext {
-    /// Files, as the host answered to their list.
+    /// Uploaded files.
     Files {
-        /// Their digest.
+        /// The context id that the host returned for the file listing.
         context: Digest,
     },
     /// An image.
     Image {
-        /// Its name.
+        /// The image reference.
         reference: String,
     },
 }
 
-/// `POST /v1/images/kept`: which images the cluster keeps by these names.
+/// `POST /v1/images/kept`: looks up images stored in the cluster by name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KeptImagesRequest {
-    /// The names.
+    /// The image names to look up.
     pub references: Vec<String>,
 }
 
-/// An image that the cluster keeps.
+/// An image stored in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeptImageView {
     /// The name, as in the request.
     pub reference: String,
     /// The digest of its manifest or index.
     pub digest: Digest,
-    /// The build that made it, as `KnownBuild` encodes it.
+    /// The build that produced it, as encoded by `KnownBuild`.
     pub build: Option<Digest>,
     /// Whether a host that is up has it.
     pub available: bool,
 }
 
-/// What a host answers to the list of a context.
+/// A host's response to a context listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BuildContextView {
     /// Identifies the context.
@@ -191,17 +193,17 @@ pub struct BuildContextView {
     pub missing: Vec<Digest>,
 }
 
-/// What a host answers to files.
+/// A host's response to a file upload.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BuildFilesView {
-    /// Files that had other content than their digest says.
+    /// Files whose content did not match their digest.
     pub changed: Vec<Digest>,
 }
 
-/// A message for an SSH agent of the client, without its length.
+/// A message for one of the client's SSH agents, without its length prefix.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AgentMessage {
-    /// For the answer.
+    /// The id to include in the response.
     pub id: String,
     /// The name of the agent.
     pub agent: String,
@@ -211,26 +213,26 @@ pub struct AgentMessage {
     pub message: Content,
 }
 
-/// `POST /v1/nodes/{node}/build/agent`: what an SSH agent answered.
+/// `POST /v1/nodes/{node}/build/agent`: an SSH agent's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AgentAnswer {
-    /// That of the message.
+    /// The id of the message that it responds to.
     pub id: String,
-    /// The answer without its length, as base64.
+    /// The response without its length prefix, as base64.
     pub message: Content,
 }
 
-/// A result in the build cache of a host.
+/// An entry in a host's build cache.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct BuildCacheView {
-    /// Identifies it.
+    /// The entry's id.
     pub name: String,
-    /// The instruction that made it, or the cache mount.
+    /// The instruction that produced it, or the cache mount.
     pub description: String,
-    /// Its size on the disk.
+    /// Its size on disk.
     pub bytes: u64,
-    /// The last use in seconds since 1970.
+    /// When it was last used, in seconds since the Unix epoch.
     pub used_at: u64,
     /// Whether a running build uses it.
     pub in_use: bool,
@@ -240,71 +242,71 @@ pub struct BuildCacheView {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PruneBuildsRequest {
-    /// Bytes that stay: of the results that were used last.
+    /// The number of bytes of most recently used entries to keep.
     #[serde(default)]
     pub keep_bytes: u64,
-    /// Only results that were not used since this time, in seconds since 1970.
+    /// Remove only entries unused since this time, in seconds since the Unix epoch.
     #[serde(default)]
     pub before: Option<u64>,
 }
 
-/// One line of the answer to a build. The last one is `image` or `error`.
+/// One line of a build response. The last one is `image` or `error`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum BuildLine {
-    /// A base image is pulled.
+    /// A base image is being pulled.
     Pull {
-        /// Its name.
+        /// The image reference.
         reference: String,
     },
-    /// A check found something in the Dockerfile.
+    /// A build check reported a problem in the Dockerfile.
     Warning {
-        /// The finding with its position, in several lines.
+        /// The multi-line warning, with its position.
         text: String,
     },
-    /// A step begins.
+    /// A step has started.
     Step {
-        /// Its number, from 1.
+        /// The 1-based step number.
         number: u32,
         /// The number of steps.
         total: u32,
         /// `[build 2/5] RUN make`
         description: String,
     },
-    /// The result of a step is in the cache.
+    /// A step's result was found in the cache.
     Cached {
-        /// Its number.
+        /// The step number.
         number: u32,
     },
-    /// The command of a step runs.
+    /// A step's command is running.
     Running {
-        /// Its number.
+        /// The step number.
         number: u32,
     },
-    /// The command of a step writes.
+    /// A step's command produced output.
     Output {
-        /// Its number.
+        /// The step number.
         number: u32,
-        /// Any part of the output.
+        /// A chunk of output, not necessarily whole lines.
         text: String,
     },
     /// A step succeeded.
     Done {
-        /// Its number.
+        /// The step number.
         number: u32,
     },
     /// A step failed.
     Failed {
-        /// Its number.
+        /// The step number.
         number: u32,
         /// The line of the Dockerfile.
         line: u32,
     },
-    /// A step asks an SSH agent of the client.
+    /// A step sent a request to one of the client's SSH agents.
     Agent(AgentMessage),
-    /// The image is built, and the cluster knows it.
+    /// The image was built and registered in the cluster.
     Image(ImageView),
-    /// There is no image.
+    /// The build failed.
     Error(ErrorBody),
 }
 
@@ -313,7 +315,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_known_build_has_its_request_and_its_bases() {
+    fn a_known_build_encodes_its_request_and_bases() {
         let text =
             serde_json::json!({"names": [], "dockerfile": {"name": "D", "content": ""}, "context": Digest::of(b"")});
         let request: BuildImageRequest = serde_json::from_value(text).unwrap();

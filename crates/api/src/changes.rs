@@ -11,7 +11,7 @@ use utoipa::{IntoParams, ToSchema};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ServicesRequest {
-    /// `stack/service`, each.
+    /// The services, each as `stack/service`.
     pub services: BTreeSet<ServiceKey>,
 }
 
@@ -19,14 +19,14 @@ pub struct ServicesRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct EditStackRequest {
-    /// The whole stack afterwards. Images with a digest keep it.
+    /// The whole stack after the edit. Images with a digest keep it.
     pub spec: StackSpec,
-    /// The revision of the stack that `spec` is based on; 0: it must not exist.
+    /// The stack revision that `spec` is based on; 0 means that it must not exist.
     pub expected_revision: u64,
-    /// The only service that is made, changed or removed.
+    /// The only service that is created, changed or removed.
     #[serde(default)]
     pub service: Option<ServiceName>,
-    /// Replace its tasks even if they stay the same.
+    /// Replace its tasks even if they are unchanged.
     #[serde(default)]
     pub force: bool,
 }
@@ -43,9 +43,9 @@ pub struct SetRoleRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LabelFileRequest {
-    /// All labels.
+    /// The complete new set of labels.
     pub labels: BTreeMap<String, String>,
-    /// `Version.Index` of the Docker API: refused if the labels changed since.
+    /// The Docker API's `Version.Index`. The request is rejected if the labels have changed since.
     pub expected_revision: u64,
 }
 
@@ -53,71 +53,71 @@ pub struct LabelFileRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RollbackRequest {
-    /// The revision of the version to return to; `None`: the last one. Not together with `service`.
+    /// The revision to roll back to; defaults to the previous version. Cannot be combined with `service`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub to: Option<u64>,
-    /// Only this service returns to what it was before its last change.
+    /// Roll back only this service, to before its last change.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub service: Option<ServiceName>,
 }
 
-/// The answer to a rollback.
+/// The response to a rollback.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RollbackResponse {
-    /// The revision of the stack from now on.
+    /// The stack's new revision.
     pub revision: u64,
     /// Whether anything changed.
     pub changed: bool,
-    /// The revision of the version that is back.
+    /// The revision of the restored version.
     pub to: u64,
 }
 
 /// One version of a stack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VersionView {
-    /// The revision that made it: `stack rollback --to` takes it.
+    /// The revision that created it, as accepted by `stack rollback --to`.
     pub revision: u64,
-    /// When that was.
+    /// When it was created.
     pub time: Timestamp,
-    /// The operator's name; `local` for the local socket. `None`: not known.
+    /// The operator's name, `local` for the local socket, or `None` if unknown.
     pub by: Option<String>,
     /// The id of the request.
     pub request: Option<RequestId>,
-    /// It is what the stack has now.
+    /// Whether this is the current version.
     pub present: bool,
-    /// What differs from the version before it, in words. Empty for the first one that is kept.
+    /// A description of the changes from the previous version. Empty for the oldest one.
     pub changes: Vec<String>,
 }
 
-/// How a job stands.
+/// The progress of a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct JobView {
     /// How many of its tasks have succeeded.
     pub completed: u32,
-    /// After so many restarts a task has failed; `None`: it is tried again for ever.
+    /// A task fails after this many restarts. `None` retries indefinitely.
     pub max_attempts: Option<u32>,
 }
 
-/// `GET /v1/events`, answered by lines of JSON ([`EventView`]). Empty lines show that the connection is alive.
+/// `GET /v1/events`, which returns JSON lines ([`EventView`]). Empty lines are keepalives.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct EventQuery {
-    /// Go on with what is still to come.
+    /// Keep streaming new events.
     #[serde(default)]
     pub follow: bool,
-    /// Only of this stack.
+    /// Filter by stack.
     #[serde(default)]
     pub stack: Option<String>,
     /// Milliseconds since the Unix epoch.
     #[serde(default)]
     pub since: Option<u64>,
-    /// Only events of later revisions: to go on at another controller.
+    /// Only events after this revision, for resuming on another controller.
     #[serde(default)]
     pub after: Option<u64>,
 }
 
-/// One thing that happened in the cluster.
+/// A cluster event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(transparent)]
 pub struct EventView(pub Event);

@@ -25,12 +25,12 @@ use crate::tasks::frames::{Frame, FrameReader, LONGEST};
 use crate::views::{ImageView, PullLine};
 use crate::{CONTROLLERS_HEADER, JSON_LINES, REQUEST_ID_HEADER, TIMEOUT_HEADER};
 
-/// Who the caller is, and whom it trusts. PEM texts.
+/// The client's TLS credentials and trusted CA, as PEM.
 #[derive(Clone)]
 pub struct Identity {
-    /// The cluster's authority.
+    /// The cluster's CA certificate.
     pub ca_certificate: String,
-    /// The caller's own.
+    /// The client certificate.
     pub certificate: String,
     /// Its private key.
     pub key: String,
@@ -42,58 +42,44 @@ impl std::fmt::Debug for Identity {
     }
 }
 
-/// Where a client talks to.
+/// What a client connects to.
 #[derive(Debug, Clone)]
 pub enum Endpoint {
     /// A `stackd` on this machine.
     Socket(PathBuf),
-    /// Controllers: the first that answers is kept.
+    /// Controllers. The client sticks to the first one that responds.
     Controllers(Vec<SocketAddr>),
-    /// One host, whoever it is to Raft.
+    /// One specific host, regardless of its Raft role.
     Node(stack_model::NodeId, SocketAddr),
 }
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
-    /// The server answered, and refused.
+    /// The server returned an error.
     #[error(transparent)]
     Refused(#[from] ErrorBody),
-    /// Nobody answered.
+    /// The server did not respond.
     #[error("cannot reach {target}")]
     Unreachable {
         /// The address or path that was used.
         target: String,
-        /// The cause.
         #[source]
         source: Box<reqwest::Error>,
     },
-    /// The socket is not there, or may not be opened.
+    /// The socket does not exist or cannot be opened.
     #[error("cannot reach the daemon at {}: {source}", path.display())]
-    Socket {
-        /// Where it should be.
-        path: PathBuf,
-        /// The cause.
-        source: std::io::Error,
-    },
-    /// The answer is not what the contract says.
-    #[error("unexpected answer from {target}: {reason}")]
-    Unexpected {
-        /// From whom.
-        target: String,
-        /// The reason, for people.
-        reason: String,
-    },
+    Socket { path: PathBuf, source: std::io::Error },
+    /// The response violates the API contract.
+    #[error("unexpected response from {target}: {reason}")]
+    Unexpected { target: String, reason: String },
     /// The caller's certificate or key cannot be used.
     #[error("the client certificate cannot be used: {reason}")]
-    Identity {
-        /// The reason, for people.
-        reason: String,
-    },
+    Identity { reason: String },
 }
 
 impl ClientError {
-    /// What the server said, where it said something.
+    /// The server's error body, if it returned one.
     #[must_use]
     pub const fn refused(&self) -> Option<&ErrorBody> {
         match self {
@@ -102,7 +88,7 @@ impl ClientError {
         }
     }
 
-    /// Nobody answered, or there was no leader: the same call may work in a moment.
+    /// Whether a retry may succeed, because the server was unreachable or there was no leader.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         match self {
@@ -115,7 +101,7 @@ impl ClientError {
     }
 }
 
-/// Hears that an answer is old.
+/// A callback for stale reads.
 type OnOld = Arc<dyn Fn(&OldState) + Send + Sync>;
 
 struct Target {
@@ -133,12 +119,12 @@ struct Target {
 #[derive(Clone)]
 pub struct Client {
     targets: Arc<Vec<Target>>,
-    /// The target that answered last, once one has; shared by all clones.
+    /// The index of the target that responded last; shared by all clones.
     preferred: Arc<AtomicUsize>,
     request_id: Option<Arc<str>>,
-    /// Where the controllers listen, as the one said that answered last; shared by all clones.
+    /// The controller addresses from the latest response; shared by all clones.
     present: Arc<Mutex<Option<Vec<SocketAddr>>>>,
-    /// Old answers will do, and this hears of them.
+    /// If set, stale reads are allowed and reported to this callback.
     on_old: Option<OnOld>,
 }
 
@@ -147,27 +133,27 @@ pub const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The flow-control window of a connection: the maximum of HTTP/2, so that an unread stream does not block the others.
 pub const CONNECTION_WINDOW: u32 = (1 << 31) - 1;
 
-/// No target has answered yet.
+/// No target has responded yet.
 const UNKNOWN: usize = usize::MAX;
-/// A controller that does not even accept a connection in this time is passed over while others are left.
+/// A controller that does not accept a connection within this time is skipped while others remain.
 const HURRY: Duration = Duration::from_millis(400);
 
-/// A TLS configuration that presents `identity` and trusts its authority alone.
+/// A TLS configuration that presents `identity` and trusts only its CA.
 ///
 /// # Errors
-/// A text that is no certificate or key, or a key that does not fit.
+/// Fails if a certificate or key is invalid, or the key does not match.
 pub fn tls_config(identity: &Identity) -> Result<rustls::ClientConfig, ClientError> {
     let refuse = |reason: String| ClientError::Identity { reason };
     let mut roots = rustls::RootCertStore::empty();
     for certificate in CertificateDer::pem_slice_iter(identity.ca_certificate.as_bytes()) {
-        let certificate = certificate.map_err(|error| refuse(format!("the authority's certificate: {error}")))?;
-        roots.add(certificate).map_err(|error| refuse(format!("the authority's certificate: {error}")))?;
+        let certificate = certificate.map_err(|error| refuse(format!("the CA certificate: {error}")))?;
+        roots.add(certificate).map_err(|error| refuse(format!("the CA certificate: {error}")))?;
     }
     let chain = CertificateDer::pem_slice_iter(identity.certificate.as_bytes())
         .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| refuse(format!("its own certificate: {error}")))?;
+        .map_err(|error| refuse(format!("the certificate: {error}")))?;
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
-        .map_err(|error| refuse(format!("its private key: {error}")))?;
+        .map_err(|error| refuse(format!("the private key: {error}")))?;
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut config = rustls::ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])
@@ -179,12 +165,12 @@ pub fn tls_config(identity: &Identity) -> Result<rustls::ClientConfig, ClientErr
     Ok(config)
 }
 
-/// An HTTP client for a socket of this machine.
+/// An HTTP client for a local Unix socket.
 ///
 /// # Errors
-/// When the TLS library refuses its own defaults.
+/// Fails if the TLS library rejects its default settings.
 pub fn local_client(socket: &Path) -> Result<reqwest::Client, ClientError> {
-    // A TLS backend is configured though a socket needs none: there is no process-wide default.
+    // A socket needs no TLS, but a backend must be configured because there is no process-wide default.
     let roots = rustls::RootCertStore::empty();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let tls = rustls::ClientConfig::builder_with_provider(provider)
@@ -202,16 +188,16 @@ pub fn local_client(socket: &Path) -> Result<reqwest::Client, ClientError> {
 }
 
 impl Client {
-    /// A client of one endpoint. `identity` is needed for all but the local socket.
+    /// Creates a client for an endpoint. `identity` is required except for the local socket.
     ///
     /// # Errors
-    /// The identity cannot be used.
+    /// Fails if the identity is missing or invalid.
     pub fn new(endpoint: Endpoint, identity: Option<&Identity>) -> Result<Self, ClientError> {
         let builder = || reqwest::Client::builder().no_proxy().connect_timeout(Duration::from_secs(3));
         let broken = |error: reqwest::Error| ClientError::Identity { reason: error.to_string() };
         let remote = |name: &str, address: SocketAddr| -> Result<Target, ClientError> {
             let Some(identity) = identity else {
-                return Err(ClientError::Identity { reason: "there is none".to_owned() });
+                return Err(ClientError::Identity { reason: "none was provided".to_owned() });
             };
             let http = builder()
                 .tls_backend_preconfigured(tls_config(identity)?)
@@ -252,21 +238,20 @@ impl Client {
         })
     }
 
-    /// The same client, whose calls carry this request id.
+    /// A clone whose calls carry this request id.
     #[must_use]
     pub fn with_request_id(&self, id: &str) -> Self {
         Self { request_id: Some(Arc::from(id)), ..self.clone() }
     }
 
-    /// The same client, whose reads are answered from what a controller has when no majority can confirm it. `on_old` hears
-    /// of every such answer.
+    /// A clone that accepts stale reads when there is no quorum. `on_old` is called for each stale response.
     #[must_use]
     pub fn with_old_reads(&self, on_old: impl Fn(&OldState) + Send + Sync + 'static) -> Self {
         Self { on_old: Some(Arc::new(on_old)), ..self.clone() }
     }
 
-    /// Where the controllers listen now, if one has said so that was reached where it listens itself: others may be behind
-    /// a translation of addresses.
+    /// The current controller addresses, if reported by a controller that was reached at its own listen address.
+    /// Otherwise NAT may make them unusable.
     #[must_use]
     pub fn present_controllers(&self) -> Option<Vec<SocketAddr>> {
         let index = self.preferred.load(Ordering::Relaxed);
@@ -275,10 +260,10 @@ impl Client {
         present.contains(&reached).then_some(present)
     }
 
-    /// Calls a route: `values` fill its path, `query` and `body` go along, the answer is read as JSON.
+    /// Calls a route and parses the JSON response. `values` fill in the path parameters.
     ///
     /// # Errors
-    /// See [`ClientError`]. Where there are several controllers, the last failure.
+    /// See [`ClientError`]. With several controllers, returns the last failure.
     pub async fn call<Q, B, A>(
         &self,
         route: Route,
@@ -295,7 +280,7 @@ impl Client {
         let body = body
             .map(serde_json::to_vec)
             .transpose()
-            .map_err(|error| self.unexpected(format!("the request cannot be written: {error}")))?
+            .map_err(|error| self.unexpected(format!("cannot serialize the request: {error}")))?
             .map(Bytes::from);
         let response = self
             .send(route, values, query, Some(timeout), |request| match &body {
@@ -311,13 +296,10 @@ impl Client {
             .await
             .map_err(|source| ClientError::Unreachable { target: target.clone(), source: Box::new(source) })?;
         serde_json::from_slice(&bytes)
-            .map_err(|error| ClientError::Unexpected { target, reason: format!("{error} in the answer's body") })
+            .map_err(|error| ClientError::Unexpected { target, reason: format!("{error} in the response body") })
     }
 
-    /// A call with neither query nor body.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
+    /// Calls a route without a query or body.
     pub async fn invoke<A: DeserializeOwned>(
         &self,
         route: Route,
@@ -327,11 +309,8 @@ impl Client {
         self.call(route, values, None::<&()>, None::<&()>, timeout).await
     }
 
-    /// Sends a stream as the body (an image archive) and reads the answer as JSON. Only the first target is tried, as
-    /// a stream cannot be sent twice.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
+    /// Sends a streaming body, such as an image archive, and parses the JSON response. Only the first target is tried,
+    /// because a stream cannot be replayed.
     pub async fn upload<Q, A>(
         &self,
         route: Route,
@@ -351,15 +330,15 @@ impl Client {
         let bytes = response.bytes().await.map_err(|source| target.unreachable(source))?;
         serde_json::from_slice(&bytes).map_err(|error| ClientError::Unexpected {
             target: target.name.clone(),
-            reason: format!("{error} in the answer's body"),
+            reason: format!("{error} in the response body"),
         })
     }
 
-    /// Sends a request to the registry's interface (`/v2/`) of a controller, and returns its answer of any status. All requests of
-    /// one client go to the same controller, because an upload continues where it began.
+    /// Sends a request to a controller's registry API (`/v2/`) and returns the response, whatever its status. All
+    /// requests of one client go to the same controller, because an upload must continue where it started.
     ///
     /// # Errors
-    /// When it cannot be reached.
+    /// Fails if the controller is unreachable.
     pub async fn registry(
         &self,
         method: http::Method,
@@ -377,10 +356,7 @@ impl Client {
         Ok(answer)
     }
 
-    /// Opens a stream of frames in both directions. `begin` is the content of the first one.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
+    /// Opens a bidirectional frame stream. `begin` is the payload of the first frame.
     pub async fn converse<B: Serialize + Sync>(
         &self,
         route: Route,
@@ -388,9 +364,9 @@ impl Client {
         begin: &B,
     ) -> Result<Conversation, ClientError> {
         let begin = serde_json::to_vec(begin)
-            .map_err(|error| self.unexpected(format!("the request cannot be written: {error}")))?;
+            .map_err(|error| self.unexpected(format!("cannot serialize the request: {error}")))?;
         if begin.len() > LONGEST {
-            let message = format!("the command and its environment have {} bytes: the most are {LONGEST}", begin.len());
+            let message = format!("the command and its environment are {} bytes; the limit is {LONGEST}", begin.len());
             return Err(ErrorBody::new(ErrorCode::TooLarge, message).into());
         }
         let begin = Frame::Begin(begin.into()).encode();
@@ -417,10 +393,10 @@ impl Client {
         Err(last.unwrap_or_else(|| self.unexpected("no endpoint is configured".to_owned())))
     }
 
-    /// Calls a route whose answer is a stream of bytes, which may never end.
+    /// Calls a route that returns a possibly endless byte stream.
     ///
     /// # Errors
-    /// As [`Self::call`]; the stream ends with an error when the connection breaks.
+    /// As for [`Self::call`]. The stream yields an error if the connection is lost.
     pub async fn stream<Q>(
         &self,
         route: Route,
@@ -439,10 +415,10 @@ impl Client {
         ))
     }
 
-    /// Calls a route whose answer is lines of JSON.
+    /// Calls a route that returns JSON lines.
     ///
     /// # Errors
-    /// As [`Self::call`]; the stream ends with an error when the connection breaks, or a line has another form.
+    /// As for [`Self::call`]. The stream yields an error if the connection is lost or a line cannot be parsed.
     pub async fn lines<A: DeserializeOwned + Send>(
         &self,
         route: Route,
@@ -471,7 +447,7 @@ impl Client {
             let read = |line: &[u8]| {
                 let unexpected = |error: serde_json::Error| ClientError::Unexpected {
                     target: target.clone(),
-                    reason: format!("{error} in the answer's body"),
+                    reason: format!("{error} in the response body"),
                 };
                 serde_json::from_slice(line).map_err(unexpected)
             };
@@ -480,10 +456,7 @@ impl Client {
         Ok(Box::pin(response.bytes_stream().map(whole_lines).flat_map(futures::stream::iter)))
     }
 
-    /// The output of a task.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
+    /// Streams the log of a task.
     pub async fn task_log(&self, task: TaskId, query: &LogQuery) -> Result<TaskLog, ClientError> {
         let response = self
             .send(routes::TASK_LOGS, &[&task.to_string()], Some(query), None, |request| {
@@ -493,10 +466,7 @@ impl Client {
         Ok(TaskLog::from_response(task, response))
     }
 
-    /// Pulls an image on a node. `hear` is told how many bytes came, and of how many.
-    ///
-    /// # Errors
-    /// As [`Self::call`].
+    /// Pulls an image on a node. `hear` is called with the transferred and total bytes.
     pub async fn pull(
         &self,
         node: &str,
@@ -512,9 +482,9 @@ impl Client {
         let target = response.url().to_string();
         let broken = |source| ClientError::Unreachable { target: target.clone(), source: Box::new(source) };
         let unexpected = |reason: String| ClientError::Unexpected { target: target.clone(), reason };
-        let unreadable = |error: serde_json::Error| unexpected(format!("{error} in the answer's body"));
+        let unreadable = |error: serde_json::Error| unexpected(format!("{error} in the response body"));
         if response.headers().get(http::header::CONTENT_TYPE).is_none_or(|kind| kind != JSON_LINES) {
-            // An older host says nothing before the end.
+            // An older host sends no progress, only the final result.
             return serde_json::from_slice(&response.bytes().await.map_err(broken)?).map_err(unreadable);
         }
         let mut chunks = response.bytes_stream();
@@ -530,7 +500,7 @@ impl Client {
                 }
             }
         }
-        Err(unexpected("the pull did not say how it ended".to_owned()))
+        Err(unexpected("the pull ended without a result".to_owned()))
     }
 
     fn unexpected(&self, reason: String) -> ClientError {
@@ -560,8 +530,8 @@ impl Client {
         request
     }
 
-    /// In which order to try the targets: the one that answered last, else those that accept a connection now, then
-    /// those that may only be slow. A host without power answers nothing at all, and must not cost every call a timeout.
+    /// The order in which to try the targets: the one that responded last, then those that accept a connection now,
+    /// then those that may just be slow. A powered-off host never responds, and must not cost every call a timeout.
     async fn order(&self) -> Vec<usize> {
         let mut order: Vec<usize> = (0..self.targets.len()).collect();
         if order.len() < 2 {
@@ -582,7 +552,7 @@ impl Client {
             }
         }
         if preferred != UNKNOWN {
-            // It answered before and does not now: the others come first.
+            // The preferred target has stopped responding, so try the others first.
             self.preferred.store(UNKNOWN, Ordering::Relaxed);
             order.retain(|other| *other != preferred);
             order.push(preferred);
@@ -601,7 +571,7 @@ impl Client {
         self.send_to_any(route, timeout, &|target| finish(self.request(target, route, values, query))).await
     }
 
-    /// Not generic, so that it is compiled once and not for each call.
+    /// Not generic, so that it is compiled only once.
     async fn send_to_any(
         &self,
         route: Route,
@@ -629,16 +599,16 @@ impl Client {
                         self.learn(&response);
                         return Ok(response);
                     }
-                    // Another one may be among a majority, or know more.
+                    // Another controller may have quorum or a newer revision.
                     Some(old) if newest.as_ref().is_none_or(|(known, _)| known.revision < old.revision) => {
                         newest = Some((old, response));
                     }
                     Some(_older) => {}
                 },
-                // Only a call that surely was not carried out, or may be repeated, is tried elsewhere; the others are the
-                // caller's choice.
+                // Fail over only if the call certainly had no effect or is safe to repeat; otherwise the caller
+                // decides.
                 Err(error) if was_not_sent(&error) || (is_read && error.is_transient()) => {
-                    // What a controller said tells more than that another one said nothing.
+                    // Prefer a controller's error response over another one's connection failure.
                     if last.is_none() || error.refused().is_some() {
                         last = Some(error);
                     }
@@ -665,7 +635,7 @@ impl Client {
     }
 }
 
-/// A stream of frames in both directions. The host notices when it is dropped.
+/// A bidirectional frame stream. Dropping it notifies the host.
 pub struct Conversation {
     /// To the host.
     pub sender: tokio::sync::mpsc::Sender<Frame>,
@@ -673,12 +643,12 @@ pub struct Conversation {
     pub reader: FrameReader<futures::stream::BoxStream<'static, Result<Bytes, reqwest::Error>>>,
 }
 
-/// Frames that the client has sent and the connection has not taken.
+/// Frames queued for the connection.
 type Frames = tokio::sync::mpsc::Receiver<Frame>;
-/// No more frames wait for the connection.
+/// The maximum number of queued frames.
 const FRAMES_AHEAD: usize = 4;
 
-/// Whether a host takes connections, and soon.
+/// Whether a host accepts a connection quickly.
 async fn accepts(address: SocketAddr) -> bool {
     matches!(tokio::time::timeout(HURRY, tokio::net::TcpStream::connect(address)).await, Ok(Ok(_)))
 }
@@ -709,7 +679,7 @@ impl Target {
     }
 }
 
-/// What the kernel says of the socket: clearer than what the HTTP library makes of it.
+/// The OS error for the socket, which is clearer than the HTTP library's error.
 fn socket_error(path: &Path) -> Option<std::io::Error> {
     std::os::unix::net::UnixStream::connect(path).err()
 }

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use stack_model::Timestamp;
 
-/// The present time.
+/// The current time.
 #[must_use]
 pub fn now() -> Timestamp {
     SystemTime::now().into()

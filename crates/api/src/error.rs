@@ -3,38 +3,38 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// What kind of failure it is: what a program may decide on. Each has one HTTP status.
+/// The machine-readable kind of an error. Each maps to one HTTP status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ErrorCode {
-    /// The request does not fit the contract. 400
+    /// The request is malformed. 400
     BadRequest,
     /// No certificate, or one that the cluster does not accept. 401
     Unauthenticated,
-    /// This peer may not do this. 403
+    /// The peer is not allowed to do this. 403
     Forbidden,
-    /// There is no such thing. 404
+    /// The object does not exist. 404
     NotFound,
-    /// The state is not what the request expects. 409
+    /// The request conflicts with the current state. 409
     Conflict,
-    /// The body is larger than the route takes. 413
+    /// The body exceeds the route's size limit. 413
     TooLarge,
-    /// Only the leader serves this; `leader` says who it is. 421
+    /// Only the leader serves this route; `leader` has its address. 421
     NotLeader,
-    /// No controller runs on this host (now): nothing was done, any controller may be asked. 421
+    /// No controller is running on this host. The request had no effect and can be sent to any controller. 421
     NotController,
-    /// The request is understood and cannot be done: the message says why. 422
+    /// The request is valid but cannot be fulfilled; the message says why. 422
     Unprocessable,
-    /// A defect of ours. 500
+    /// An internal error. 500
     Internal,
-    /// A host or a registry that was asked did not do its part. 502
+    /// A request to a host or registry failed. 502
     Upstream,
-    /// No leader, or no answer in time: try again. 503
+    /// There is no leader, or the request timed out; retry later. 503
     Unavailable,
 }
 
 impl ErrorCode {
-    /// The one HTTP status of this code.
+    /// The HTTP status for this code.
     #[must_use]
     pub const fn status(self) -> u16 {
         match self {
@@ -53,36 +53,35 @@ impl ErrorCode {
     }
 }
 
-/// The body of every answer that is not a success.
+/// The body of every error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema, thiserror::Error)]
 #[error("{message}")]
 pub struct ErrorBody {
-    /// For programs.
+    /// The machine-readable error code.
     pub code: ErrorCode,
-    /// For people: what is wrong, and where.
+    /// A human-readable description of the error.
     pub message: String,
-    /// For people: what to do about it.
+    /// A suggested fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
     /// With [`ErrorCode::NotLeader`]: `host:port` of the leader, if one is known.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub leader: Option<String>,
-    /// The request's id, as in the logs of every hop.
+    /// The request id, which appears in the logs of every hop.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
-    /// Surely nothing was done: the same request may be sent to another controller.
+    /// The request certainly had no effect, so it can be sent to another controller.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub nothing_done: bool,
 }
 
 impl ErrorBody {
-    /// A failure with a message alone.
+    /// An error without a hint.
     #[must_use]
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), hint: None, leader: None, request_id: None, nothing_done: false }
     }
 
-    /// With advice.
     #[must_use]
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }

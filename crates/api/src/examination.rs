@@ -1,4 +1,4 @@
-//! Requests and answers of `stack doctor`.
+//! Requests and responses for `stack doctor`.
 
 use std::net::SocketAddr;
 
@@ -6,139 +6,139 @@ use serde::{Deserialize, Serialize};
 use stack_model::NodeId;
 use utoipa::ToSchema;
 
-/// What a controller asks of one host.
+/// A controller's request for one host to run its diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ExamineRequest {
-    /// Tells the packets of this examination from any other's.
+    /// Distinguishes this run's probe packets from those of other runs.
     pub nonce: u64,
-    /// Everybody that is examined at the same time, the host itself included.
+    /// All hosts in this run, including the recipient.
     pub hosts: Vec<ExaminedHost>,
 }
 
-/// One host that is examined.
+/// A host that takes part in the diagnostics.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ExaminedHost {
     /// Id of the node.
     pub node: NodeId,
-    /// Where its `stackd` listens.
+    /// The address that its `stackd` listens on.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// Every host must reach it.
+    /// Whether it is a controller, which every host must be able to reach.
     pub is_controller: bool,
 }
 
-/// How bad a finding is.
+/// The severity of a finding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Verdict {
-    /// As it should be.
+    /// No problem.
     Fine,
-    /// It works, and may not for long, or not everything does.
+    /// It works only partly, or may stop working soon.
     Warning,
     /// It does not work.
     Failure,
 }
 
-/// One thing that was looked at.
+/// The result of one check.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Finding {
-    /// What was looked at: `disk`, `clock`, `kernel`, …
+    /// What was checked: `disk`, `clock`, `kernel`, …
     pub subject: String,
-    /// How it is.
+    /// The severity.
     pub verdict: Verdict,
-    /// What was found, for people.
+    /// A human-readable description.
     pub text: String,
-    /// What to do about it.
+    /// A suggested fix.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remedy: Option<String>,
 }
 
 impl Finding {
-    /// Something that is as it should be.
+    /// A passed check.
     pub fn fine(subject: &str, text: impl Into<String>) -> Self {
         Self { subject: subject.to_owned(), verdict: Verdict::Fine, text: text.into(), remedy: None }
     }
 
-    /// Something that is not, with what to do about it.
+    /// A problem with a suggested fix.
     pub fn of(subject: &str, verdict: Verdict, text: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self { subject: subject.to_owned(), verdict, text: text.into(), remedy: Some(remedy.into()) }
     }
 }
 
-/// What one host found of itself and of the ways to the others.
+/// One host's results for itself and for its connections to other hosts.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostExamination {
-    /// Its clock when it answered, in milliseconds since the Unix epoch.
+    /// Its clock at the time of the response, in milliseconds since the Unix epoch.
     pub clock_milliseconds: u64,
-    /// Of itself.
+    /// The findings about the host itself.
     pub findings: Vec<Finding>,
-    /// To whom it connected, of those that it must reach.
+    /// Its connection attempts to the hosts that it must reach.
     pub reached: Vec<Reached>,
-    /// Whose packets arrived at the port of the networks between hosts.
+    /// The probe packets that arrived on the overlay port, by sender.
     pub heard: Vec<Heard>,
-    /// The UDP port of the networks between hosts.
+    /// The UDP port of the overlay networks.
     pub data_port: u16,
-    /// What the networks take of each packet there, in bytes.
+    /// The per-packet overhead of the overlay networks, in bytes.
     pub overhead: u32,
 }
 
-/// An attempt to connect.
+/// A connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Reached {
-    /// To whom.
+    /// The destination node.
     pub node: NodeId,
-    /// The failure.
+    /// The error, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failure: Option<String>,
 }
 
-/// Packets that arrived.
+/// The probe packets received from one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Heard {
-    /// Who sent them.
+    /// The sender.
     pub node: NodeId,
-    /// The largest that arrived, in bytes, with its IP header.
+    /// The size of the largest packet received, in bytes, including the IP header.
     pub largest: u32,
-    /// The largest that its sender could send.
+    /// The size of the largest packet that the sender could send.
     pub largest_sent: u32,
 }
 
-/// What `POST /v1/doctor` answers.
+/// The response to `POST /v1/doctor`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExaminationView {
     /// Every node of the cluster.
     pub nodes: Vec<ExaminedNode>,
-    /// Every way from one host to another that was looked at.
+    /// Every checked connection between two hosts.
     pub paths: Vec<ExaminedPath>,
 }
 
-/// One node.
+/// The results for one node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExaminedNode {
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// Where its `stackd` listens.
+    /// The address that its `stackd` listens on.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// What was found.
+    /// The results of its checks.
     pub findings: Vec<Finding>,
 }
 
-/// The way from one host to another.
+/// The result for the connection from one host to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ExaminedPath {
-    /// The name of the node that sent.
+    /// The name of the sending node.
     pub from: String,
-    /// The name of the node that should hear it.
+    /// The name of the receiving node.
     pub to: String,
-    /// What was found.
+    /// The result of the check.
     pub finding: Finding,
 }
 
 impl ExaminationView {
-    /// The worst of everything.
+    /// The worst severity of all findings.
     #[must_use]
     pub fn verdict(&self) -> Verdict {
         let of_nodes = self.nodes.iter().flat_map(|node| &node.findings);

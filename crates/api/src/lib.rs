@@ -30,14 +30,14 @@ pub use task_log::{LOG_RECORDS, LogBlock, TaskLog};
 /// The header that carries a request's id from the CLI to every hop: 8 to 64 characters of `0-9a-zA-Z-`.
 pub const REQUEST_ID_HEADER: &str = "x-request-id";
 
-/// For how many milliseconds the caller waits for the answer: what takes longer is refused before, with the reason.
+/// The caller's timeout in milliseconds. The server fails a slower request before then, with a reason.
 pub const TIMEOUT_HEADER: &str = "x-stack-timeout";
 
-/// In answers to operators: where the controllers listen now, divided by commas.
+/// In responses to operators: the current controller addresses, comma-separated.
 pub const CONTROLLERS_HEADER: &str = "x-stack-controllers";
 
-/// What an answer is that comes as lines of JSON.
+/// The content type of JSON lines.
 pub const JSON_LINES: &str = "application/x-ndjson";
 
-/// The port that `stackd` listens on unless told otherwise.
+/// The default port of `stackd`.
 pub const DEFAULT_PORT: u16 = 4600;

@@ -1,4 +1,5 @@
-//! Pure. Reads without a majority. A client accepts an old answer with a header, and unconfirmed answers have the same header.
+//! Pure. Stale reads, for when there is no quorum. A client opts in with a header, and stale responses carry the same
+//! header.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,21 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::routes::{self, Route};
 
-/// With `allowed` in a question, and an [`OldState`] in an answer.
+/// Contains `allowed` in a request, and an [`OldState`] in a response.
 pub const OLD_STATE_HEADER: &str = "x-stack-old-state";
-/// What a question says.
+/// The request header value that allows a stale read.
 pub const ALLOWED: &str = "allowed";
 
-/// How old an answer may be.
+/// Describes how stale a response may be.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OldState {
-    /// The last revision of the state that the controller knows.
+    /// The latest revision that the controller has.
     pub revision: u64,
-    /// The names of the controllers that it does not reach.
+    /// The names of the controllers that it cannot reach.
     pub missing: Vec<String>,
 }
 
-/// Whether a route changes nothing, so that any controller may be asked again, or may answer from what it has.
+/// Whether a route is read-only, so that it can be retried on any controller or served from stale state.
 #[must_use]
 pub fn is_read(route: &Route) -> bool {
     route.method == "GET" || route.path == routes::DOCTOR.path
@@ -34,9 +35,9 @@ impl fmt::Display for OldState {
     }
 }
 
-/// A header that says nothing about an old state.
+/// A malformed stale-read header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("this is not `revision=NUMBER;missing=NAME,…`")]
+#[error("expected `revision=NUMBER;missing=NAME,…`")]
 pub struct NoOldState;
 
 impl FromStr for OldState {
@@ -56,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_state_fits_into_a_header() {
+    fn the_stale_read_header_round_trips() {
         for missing in [vec![], vec!["node1".to_owned(), "häuschen; 2,5%".to_owned()]] {
             let old = OldState { revision: 7, missing };
             let text = old.to_string();
@@ -67,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changes_nothing_is_a_read() {
+    fn only_side_effect_free_routes_are_reads() {
         assert!(is_read(&routes::TASKS) && is_read(&routes::DOCTOR));
         assert!(!is_read(&routes::DEPLOY) && !is_read(&routes::SCALE));
     }

@@ -13,7 +13,7 @@ use crate::operation::{
 };
 use crate::routes::{self, Caller, Route};
 
-/// The document, OpenAPI 3.1, of every route in [`routes::all`].
+/// The OpenAPI 3.1 document for every route in [`routes::all`].
 #[must_use]
 pub fn document() -> Value {
     let mut builder = Builder::default();

@@ -1,4 +1,4 @@
-//! Bodies for the loss of controllers: backups, restores, recovery, and the end of a membership.
+//! Bodies for disaster recovery: backups, restores, quorum recovery, and leaving a cluster.
 
 use std::net::SocketAddr;
 
@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use stack_model::Timestamp;
 use utoipa::ToSchema;
 
-/// `GET /v1/cluster/backup`: the whole state of a cluster, with its authority and secrets.
+/// `GET /v1/cluster/backup`: the whole state of a cluster, including its CA and secrets.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ClusterBackup {
     /// The format of the state.
@@ -27,35 +27,35 @@ pub struct ClusterBackup {
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RestoreRequest {
-    /// Where other hosts reach this one; the configured address unless said otherwise.
+    /// The address to advertise to other hosts; defaults to the configured one.
     #[schema(value_type = Option<String>)]
     pub advertise: Option<SocketAddr>,
-    /// A backup.
+    /// The backup to restore.
     pub backup: ClusterBackup,
 }
 
-/// `GET /v1/cluster/recovery` (local socket only): the state that a recovery on this host would go on with.
+/// `GET /v1/cluster/recovery` (local socket only): the state that a recovery on this host would continue from.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RecoveryView {
-    /// A majority of controllers works, so there is nothing to recover.
+    /// The controllers have quorum, so there is nothing to recover.
     pub has_majority: bool,
     /// The time of the last change that this host has.
     pub last_change: Timestamp,
     /// The number of stacks.
     pub stacks: usize,
-    /// The other controllers: they lose their place.
+    /// The other controllers, which would lose their membership in Raft.
     pub lost: Vec<LostController>,
 }
 
-/// A controller that a recovery leaves behind.
+/// A controller that a recovery drops.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LostController {
     /// Name of the node.
     pub name: String,
-    /// Where it was reached last.
+    /// Its last known address.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// It answers now.
+    /// Whether it currently responds.
     pub answers: bool,
 }
 
@@ -63,19 +63,19 @@ pub struct LostController {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct LeaveRequest {
-    /// Also with tasks on the host, and without an answer of the cluster.
+    /// Leave even if the host has tasks or the cluster is unreachable.
     #[serde(default)]
     pub force: bool,
 }
 
-/// `POST /v1/cluster/confirm-upgrade`: one host.
+/// The result of `POST /v1/cluster/confirm-upgrade` for one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ConfirmedView {
     /// Name of the node.
     pub node: String,
-    /// It had records of an earlier release. None: it did not answer.
+    /// Whether it had records from an earlier release. `None` if it did not respond.
     pub removed: Option<bool>,
-    /// The reason why it did not answer.
+    /// Why it did not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }

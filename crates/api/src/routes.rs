@@ -1,9 +1,9 @@
 //! All routes. Servers mount these patterns, and the client fills them in.
 
-/// The name that a controller's certificate has beside its node's own.
+/// The name in every controller's certificate, in addition to its node name.
 pub const CONTROLLER_SERVER_NAME: &str = "controller.stack";
 
-/// The name that a node's certificate has: identity, not address.
+/// The name in a node's certificate. It identifies the node independently of its address.
 #[must_use]
 pub fn node_server_name(node: stack_model::NodeId) -> String {
     format!("{node}.node.stack")
@@ -12,19 +12,19 @@ pub fn node_server_name(node: stack_model::NodeId) -> String {
 /// Who may call a route.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Caller {
-    /// Anybody who reaches the port: the join, which a token guards.
+    /// Any peer that can reach the port. Used for joining, which is protected by a token.
     Anyone,
-    /// Operators, and whoever may open the local socket.
+    /// Operators, and any user with access to the local socket.
     Operator,
-    /// Whoever may open the local socket.
+    /// Any user with access to the local socket.
     Local,
-    /// A node, for itself.
+    /// A node, acting on its own behalf.
     Node,
     /// Any host of the cluster.
     Member,
-    /// A node for itself, also with a certificate that has ended.
+    /// A node acting on its own behalf, even with an expired certificate.
     Renewing,
-    /// Controllers, for operators whose identity they have checked.
+    /// Controllers, on behalf of operators that they have authenticated.
     Controller,
 }
 
@@ -33,15 +33,15 @@ pub enum Caller {
 pub struct Route {
     /// `GET`, `PUT`, …
     pub method: &'static str,
-    /// With `{names}` in axum's form.
+    /// The path, with `{name}` parameters in axum syntax.
     pub path: &'static str,
     /// Who may call it.
     pub caller: Caller,
-    /// One line for people.
+    /// A one-line description.
     pub summary: &'static str,
-    /// The schema of the request's body.
+    /// The schema of the request body.
     pub request: Option<&'static str>,
-    /// The schema of the answer; `[]` behind it for a list.
+    /// The schema of the response; a `[]` suffix means a list.
     pub response: Option<&'static str>,
 }
 
@@ -87,7 +87,7 @@ pub fn encode(text: &str) -> String {
     encoded
 }
 
-/// The text that [`encode`] was given. What is no such text stays as it is.
+/// The inverse of [`encode`]. Invalid input is returned unchanged.
 #[must_use]
 pub fn decode(text: &str) -> String {
     let mut bytes = Vec::with_capacity(text.len());
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_cannot_leave_its_segment() {
+    fn a_value_cannot_escape_its_path_segment() {
         assert_eq!(encode("a/b:1 é"), "a%2Fb%3A1%20%C3%A9");
         assert_eq!(decode("a%2Fb%3A1%20%C3%A9"), "a/b:1 é");
         assert_eq!(decode("100%, %zz"), "100%, %zz");

@@ -9,44 +9,45 @@ use stack_model::{
 };
 use utoipa::{IntoParams, ToSchema};
 
-/// One start of a host's daemon. Two hosts of one identity, as a copied disk makes them, are told apart by it.
+/// One incarnation (start) of a host's daemon. It distinguishes two hosts with the same identity, as after cloning a
+/// disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Life {
-    /// Drawn by the start.
+    /// Generated at startup.
     pub id: u64,
-    /// Earlier starts on the same disk, the last one first.
+    /// Earlier incarnations on the same disk, newest first.
     pub after: Vec<u64>,
-    /// The time since the cluster first saw this start, in milliseconds; 0: not seen yet.
+    /// Milliseconds since the cluster first saw this incarnation; 0 if it has not yet.
     pub known_for: u64,
-    /// Where this start listens.
+    /// The address that this incarnation listens on.
     #[schema(value_type = String)]
     pub address: SocketAddr,
 }
 
-/// `POST /v1/node/register`: a member says what and where it is now. Repeated after every start.
+/// `POST /v1/node/register`: a member reports its current properties and address. Sent after every start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegisterRequest {
     /// Checked against the certificate.
     pub node: NodeId,
-    /// Where its `stackd` listens.
+    /// The address that its `stackd` listens on.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// What it says of itself.
+    /// The node's properties.
     pub description: NodeDescription,
-    /// Which start of its daemon speaks. Older versions do not say it, and refuse it.
+    /// The daemon's incarnation. Older versions neither send nor accept this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub life: Option<Life>,
 }
 
-/// The answer to a registration.
+/// The response to a registration.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegisterResponse {
     /// How often to send a heartbeat.
     pub heartbeat_milliseconds: u64,
-    /// Where the controllers listen now.
+    /// The current controller addresses.
     #[schema(value_type = Vec<String>)]
     pub controllers: Vec<SocketAddr>,
 }
@@ -57,7 +58,7 @@ pub struct RegisterResponse {
 pub struct LeavingRequest {
     /// Checked against the certificate.
     pub node: NodeId,
-    /// Also with tasks on it.
+    /// Leave even if the node has tasks.
     pub force: bool,
 }
 
@@ -67,35 +68,36 @@ pub struct LeavingRequest {
 pub struct HeartbeatRequest {
     /// Checked against the certificate.
     pub node: NodeId,
-    /// Which start of its daemon speaks. Older versions do not say it, and refuse it.
+    /// The daemon's incarnation. Older versions neither send nor accept this field.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub life: Option<Life>,
 }
 
-/// The answer to a heartbeat.
+/// The response to a heartbeat.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HeartbeatResponse {
-    /// Where the controllers listen now.
+    /// The current controller addresses.
     #[schema(value_type = Vec<String>)]
     pub controllers: Vec<SocketAddr>,
-    /// The announcement of the node's keys that everybody who sends to it has put into force; 0: not the last one yet.
+    /// The node's latest key announcement if all its peers have applied it, otherwise 0.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub keys_in_force: u64,
-    /// Another host that speaks with this node's identity, and is refused. Only for who says which life speaks.
+    /// The address of a clone: another host that uses this node's identity and is being rejected. Sent only to nodes
+    /// that report their incarnation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub twin: Option<SocketAddr>,
-    /// The node's place among the controllers. Only for nodes that can change their role.
+    /// The node's Raft membership. Sent only to nodes that can change their role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub seat: Option<Seat>,
 }
 
-/// The place of a node among the controllers.
+/// A node's Raft membership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct Seat {
-    /// Its id in Raft. `None`: it is a worker.
+    /// Its Raft id. `None` for a worker.
     pub raft_id: Option<u64>,
 }
 
@@ -109,15 +111,14 @@ pub struct RoleRequest {
     pub certificate_request: String,
 }
 
-/// The role of a node, confirmed by a majority.
+/// A node's role, confirmed by a quorum.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RoleResponse {
-    /// The role.
     pub role: NodeRole,
-    /// Its place in Raft.
+    /// Its Raft membership.
     pub seat: Seat,
-    /// For this role, PEM.
+    /// The certificate for this role, PEM.
     pub certificate: String,
 }
 
@@ -126,7 +127,8 @@ const fn is_zero(number: &u64) -> bool {
     *number == 0
 }
 
-/// `GET /v1/node/assignment?node=ID&after=GENERATION`: answered when there is a newer one, or after 30 s with none.
+/// `GET /v1/node/assignment?node=ID&after=GENERATION`: a long poll that returns a newer assignment, or nothing after 30
+/// s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -138,19 +140,19 @@ pub struct AssignmentQuery {
     pub after: u64,
 }
 
-/// The answer to an assignment query.
+/// The response to an assignment query.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AssignmentResponse {
-    /// `None`: nothing newer in time; ask again.
+    /// `None` if the poll timed out; poll again.
     pub assignment: Option<Assignment>,
     /// The cluster was restored: the node gets no assignment before it has sent its [`stack_model::HostState`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub reconcile: bool,
 }
 
-/// `POST /v1/node/networks`: answered when the node is on other networks than it knows of, when one of their documents
-/// has changed, or after 30 s with nothing.
+/// `POST /v1/node/networks`: a long poll that returns when the node's set of networks or one of their documents
+/// changes, or after 30 s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworksRequest {
@@ -158,284 +160,271 @@ pub struct NetworksRequest {
     pub node: NodeId,
     /// The generations of the documents that the node has, by network.
     pub known: BTreeMap<String, u64>,
-    /// The revision as of which everything that it was told is in force on it; 0: nothing yet.
+    /// The revision up to which the node has applied all documents; 0 if none yet.
     pub applied: u64,
 }
 
-/// `POST /v1/node/guests`: which of its containers that belong to no stack are, or shall be, on networks between hosts. Always
-/// all of them: whoever is not named any more gives its addresses back.
+/// `POST /v1/node/guests`: declares the node's standalone containers that are or should be on overlay networks. Always
+/// the full set: the addresses of omitted containers are released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestsRequest {
     /// Checked against the certificate.
     pub node: NodeId,
-    /// Drawn by each start of the node's daemon.
+    /// The daemon's incarnation, generated at each start.
     pub life: u64,
-    /// Grows with each word of that life: an older one that comes late is not listened to.
+    /// Increases with each declaration of that incarnation. Older ones that arrive late are ignored.
     pub sequence: u64,
     /// By network and container.
     pub guests: GuestWishes,
 }
 
-/// The answer to a guests request.
+/// The response to a declaration of standalone containers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct GuestsResponse {
-    /// By network and container, for each that was named.
+    /// The result for each declared container, by network and container.
     pub guests: BTreeMap<String, BTreeMap<String, GuestAnswer>>,
 }
 
-/// `POST /v1/node/image-sources`: where to get an image, and who may have it.
+/// `POST /v1/node/image-sources`: finds a source for an image blob, or checks a host's access to it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ImagesRequest {
     /// Checked against the certificate.
     pub node: NodeId,
-    /// The question.
+    /// The query.
     pub question: ImagesQuestion,
 }
 
-/// A question about a blob of an image. The image is the digest that a task is pinned to.
+/// A query about a blob of an image. The image is the digest that a task is pinned to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ImagesQuestion {
-    /// The place to get it from. Answered by `Host`, `Registry` or `Nowhere`.
+    /// Asks where to fetch the blob. Returns `Host`, `Registry` or `Nowhere`.
     Source {
-        /// The image.
+        /// The image digest.
         image: Digest,
-        /// The blob.
+        /// The blob digest.
         blob: Digest,
-        /// Hosts that did not send it.
+        /// Hosts that already failed to send it.
         passed: Vec<NodeId>,
     },
-    /// Its transfer to the sender has ended. Answered by `Noted`.
+    /// Reports that the sender's download has finished. Returns `Noted`.
     Ended {
-        /// The image.
+        /// The image digest.
         image: Digest,
-        /// The blob.
+        /// The blob digest.
         blob: Digest,
-        /// Whether it is there.
+        /// Whether the blob was received.
         received: bool,
-        /// Hosts that sent other content.
+        /// Hosts that sent corrupt content.
         wrong: Vec<NodeId>,
     },
-    /// Whether another host may have it from the sender. Answered by `Permitted` or `Refused`.
+    /// Asks whether another host may fetch the blob from the sender. Returns `Permitted` or `Refused`.
     Permission {
-        /// The image.
+        /// The image digest.
         image: Digest,
-        /// The blob.
+        /// The blob digest.
         blob: Digest,
-        /// The other host.
+        /// The requesting host.
         asker: NodeId,
     },
 }
 
-/// The answer to an [`ImagesQuestion`].
+/// The response to an [`ImagesQuestion`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum ImagesAnswer {
-    /// This host has it, or is receiving it.
+    /// Fetch it from this host, which has it or is receiving it.
     Host {
-        /// The host.
         node: NodeId,
-        /// Where its `stackd` listens.
+        /// The address that its `stackd` listens on.
         #[schema(value_type = String)]
         address: SocketAddr,
     },
-    /// The sender is to get it from the registry, for itself and others.
+    /// The sender should fetch it from the registry, for itself and for other hosts.
     Registry,
     /// It was never in a registry, and no host that is up has it.
     Nowhere {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// It is known now.
+    /// The report was recorded.
     Noted,
-    /// Yes.
+    /// Access is allowed.
     Permitted {
-        /// The blob belongs to the image. Else the sender has to look.
+        /// The blob is known to belong to the image. Otherwise the sender must verify that.
         belongs: bool,
     },
-    /// No.
+    /// Access is denied.
     Refused {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
-/// `POST /v1/node/copies`: answered when the node shall keep other images of the cluster than it knows of, or after 30 s with
-/// nothing.
+/// `POST /v1/node/copies`: a long poll that returns when the set of cluster images that the node should store changes,
+/// or after 30 s.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopiesRequest {
     /// Checked against the certificate.
     pub node: NodeId,
-    /// The generation that it knows; 0: none.
+    /// The generation that the node has; 0 for none.
     pub known: u64,
-    /// The manifests that it has with all their content.
+    /// The manifests whose content it has in full.
     pub present: BTreeSet<Digest>,
 }
 
-/// The answer to a copies request.
+/// The response to a copies request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopiesResponse {
-    /// `None`: nothing new in time; ask again.
+    /// `None` if the poll timed out; poll again.
     pub news: Option<CopiesNews>,
 }
 
-/// The images of the cluster that a node shall keep.
+/// The cluster images that a node should store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopiesNews {
-    /// Of the state that this was read from.
+    /// The generation of the state that this was read from.
     pub generation: u64,
-    /// All of them; with `dropped` only those that the node has not reported.
+    /// All copies or, if `dropped` is set, only those that the node has not reported.
     pub copies: BTreeMap<Digest, ManifestSummary>,
-    /// Those of the reported ones that it shall not keep. Nodes of earlier releases do not get this field.
+    /// The reported copies that it should drop. Not sent to nodes on older releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub dropped: Option<BTreeSet<Digest>>,
 }
 
-/// `POST /v1/node/registry`: a question of the registry that a node offers.
+/// `POST /v1/node/registry`: a query from the registry that a node serves.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RegistryRequest {
     /// Checked against the certificate.
     pub node: NodeId,
-    /// The question.
+    /// The query.
     pub question: RegistryQuestion,
 }
 
-/// A manifest and what it refers to.
+/// A manifest and its references.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct KnownManifest {
-    /// Its digest.
+    /// The manifest digest.
     pub digest: Digest,
-    /// The rest.
+    /// The blobs and manifests that it references.
     pub summary: ManifestSummary,
 }
 
-/// A question about the images of the cluster. Repositories have full names: `docker.io/team/app`.
+/// A query about the cluster's images. Repositories have full names: `docker.io/team/app`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RegistryQuestion {
-    /// What a login may do. Answered by `Access`.
+    /// Checks a token's permissions. Returns `Access`.
     Login {
-        /// Its name.
+        /// The user name.
         name: String,
-        /// The digest of its token.
+        /// The digest of the token.
         token: Digest,
     },
-    /// Answered by `Names`, as the registry's interface has them: `team/app`.
+    /// Lists repositories. Returns `Names` as registry API paths: `team/app`.
     Repositories {
-        /// Names after this one.
+        /// Return names after this one.
         after: Option<String>,
-        /// The most names.
+        /// The maximum number of names.
         most: usize,
     },
-    /// Answered by `Names`, or `Missing` if there is no such repository.
+    /// Lists tags. Returns `Names`, or `Missing` if the repository does not exist.
     Tags {
-        /// The repository.
         repository: String,
-        /// Tags after this one.
+        /// Return tags after this one.
         after: Option<String>,
-        /// The most tags.
+        /// The maximum number of tags.
         most: usize,
     },
-    /// Answered by `Manifests` with one, or `Missing`.
+    /// Looks up a manifest. Returns `Manifests` with one entry, or `Missing`.
     Manifest {
-        /// The repository.
         repository: String,
-        /// A tag …
+        /// The tag, unless `digest` is set.
         tag: Option<String>,
-        /// … or a digest.
+        /// The digest, unless `tag` is set.
         digest: Option<Digest>,
     },
-    /// The manifests that describe or sign another one. Answered by `Manifests`.
+    /// Lists the manifests that describe or sign another one. Returns `Manifests`.
     Referrers {
-        /// The repository.
         repository: String,
-        /// The other one.
+        /// The manifest that they refer to.
         subject: Digest,
     },
-    /// The length of a blob or manifest, and a host that has it. Answered by `Content` or `Missing`.
+    /// Looks up the length of a blob or manifest, and a host that has it. Returns `Content` or `Missing`.
     Content {
         /// The blob or manifest.
         digest: Digest,
-        /// Hosts that did not send it.
+        /// Hosts that already failed to send it.
         passed: Vec<NodeId>,
     },
-    /// A manifest whose content the node has. Answered by `Done`.
+    /// Registers a manifest whose content the node has. Returns `Done`.
     Put {
-        /// The repository.
         repository: String,
-        /// Its tag.
+        /// The tag to set.
         tag: Option<String>,
-        /// The manifest.
         manifest: KnownManifest,
-        /// A tag that exists is not changed.
+        /// Do not overwrite an existing tag.
         only_new: bool,
-        /// Answered when other hosts have copies, or after some time.
+        /// Wait until other hosts have copies, or until a timeout.
         wait: bool,
-        /// The identity of the build that made it.
+        /// The identity of the build that produced it.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         build: Option<Digest>,
     },
-    /// A certificate for the names and the address of the node, for the listener of its registry. Answered by `Certificate`.
+    /// Requests a certificate with the node's names and address for its registry listener. Returns `Certificate`.
     Certificate {
         /// The signing request, PEM.
         request: String,
     },
-    /// Answered by `Done` or `Missing`.
+    /// Removes a tag or manifest. Returns `Done` or `Missing`.
     Remove {
-        /// The repository.
         repository: String,
-        /// A tag …
+        /// The tag, unless `digest` is set.
         tag: Option<String>,
-        /// … or a digest.
+        /// The digest, unless `tag` is set.
         digest: Option<Digest>,
     },
 }
 
-/// The answer to a [`RegistryQuestion`].
+/// The response to a [`RegistryQuestion`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RegistryAnswer {
-    /// `None`: the login is wrong.
+    /// The permissions of a token.
     Access {
-        /// Whether it may push, too.
+        /// Whether it may also push. `None` if the credentials are invalid.
         writes: Option<bool>,
     },
-    /// In order.
-    Names {
-        /// The names.
-        names: Vec<String>,
-    },
-    /// In the order of their digests.
-    Manifests {
-        /// The manifests.
-        manifests: Vec<KnownManifest>,
-    },
+    /// A sorted list of names.
+    Names { names: Vec<String> },
+    /// Manifests, sorted by digest.
+    Manifests { manifests: Vec<KnownManifest> },
     /// A blob or manifest.
     Content {
         /// Its length.
         bytes: u64,
         /// The manifest that it belongs to.
         image: Digest,
-        /// A host that has it and answers.
+        /// A reachable host that has it.
         #[schema(value_type = Option<(NodeId, String)>)]
         host: Option<(NodeId, SocketAddr)>,
     },
-    /// A certificate of the cluster's authority.
+    /// A certificate issued by the cluster's CA.
     Certificate {
         /// PEM.
         certificate: String,
     },
-    /// There is none.
+    /// The object does not exist.
     Missing,
-    /// It is as asked.
+    /// The request succeeded.
     Done,
 }
 
@@ -449,21 +438,21 @@ pub struct AllNetworksQuery {
     pub node: NodeId,
 }
 
-/// The answer to a networks request.
+/// The response to a networks request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworksResponse {
-    /// `None`: nothing new in time; ask again.
+    /// `None` if the poll timed out; poll again.
     pub news: Option<NetworksNews>,
 }
 
-/// What a node is told of its networks.
+/// An update of a node's networks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct NetworksNews {
-    /// Of the state that this was read from: what the node acknowledges.
+    /// The state revision that this was read from, which the node acknowledges.
     pub revision: u64,
-    /// The generations of all networks that the node is on; one that is not here it has left.
+    /// The generations of all networks that the node is on. It has left any that is not listed.
     pub networks: BTreeMap<String, u64>,
     /// The documents that differ from what the node has.
     pub documents: Vec<NetworkDocument>,

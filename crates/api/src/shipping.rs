@@ -1,4 +1,4 @@
-//! Previews of relative mounts: before a deploy, the client learns what it has to upload and which data is concerned.
+//! Previews of relative mounts. Before a deploy, the client learns what it must upload and which data is affected.
 
 use serde::{Deserialize, Serialize};
 use stack_model::shipping::{Conflict, Listing, ShippedFiles};
@@ -24,7 +24,7 @@ pub struct MountRequest {
 /// The response to a [`MountRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MountPreview {
-    /// The cluster has these files already. For a missing path: the files of the last deploy.
+    /// Set if the cluster already has these files. For a missing path, the files of the last deploy.
     pub stored: Option<ShippedFiles>,
     /// The hosts with the volume, or with a task that mounts the path.
     pub hosts: Vec<MountHost>,
@@ -35,11 +35,11 @@ pub struct MountPreview {
 pub struct MountHost {
     /// The name of the node.
     pub node: String,
-    /// Its response. A host that cannot be asked has no conflicts here, and data in each tmpfs.
+    /// The host's response. An unreachable host is assumed to have no conflicts, and data in every tmpfs.
     pub preview: HostMountPreview,
-    /// It has written files in a copy of the volume that no task uses or would return to.
+    /// The host has written files in a copy of the volume that no task uses or would return to.
     pub has_stranded_data: bool,
-    /// Why it could not be asked.
+    /// Why the host could not be queried.
     pub problem: Option<String>,
 }
 
@@ -48,7 +48,7 @@ pub struct MountHost {
 pub struct TaskPath {
     /// Id of the task.
     pub task: TaskId,
-    /// Absolute.
+    /// An absolute path.
     pub path: String,
 }
 
@@ -71,11 +71,11 @@ pub struct HostMountPreview {
     pub conflicts: Vec<Conflict>,
     /// A container has written to the volume.
     pub is_written: bool,
-    /// Their content ends with their tasks.
+    /// The tmpfs mounts with data that is lost when their tasks stop.
     pub tmpfs_with_data: Vec<TaskPath>,
 }
 
-/// Content of the client that a deploy needs. `stack plan` lists it.
+/// Client content that a deploy needs. `stack plan` lists it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Upload {
     /// `mount`, `config`, `secret` or `build context`.
@@ -84,8 +84,8 @@ pub struct Upload {
     pub source: String,
     /// The size of a mount or config.
     pub bytes: Option<u64>,
-    /// The entries of a mounted directory. Those of directories end with `/`.
+    /// The entries of a mounted directory. Directory names end with `/`.
     pub files: Vec<String>,
-    /// The cluster has it, and it is not sent again.
+    /// The cluster already has it, so it is not sent again.
     pub stored: bool,
 }

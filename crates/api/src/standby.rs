@@ -11,16 +11,16 @@ use utoipa::{IntoParams, ToSchema};
 /// The standby copy of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StandbyView {
-    /// The name of the host with the newest complete copy. None: there is no such copy.
+    /// The name of the host with the newest complete copy, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// That copy has every write before this time.
+    /// That copy contains every write before this time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub taken_at: Option<Timestamp>,
-    /// Why it is not updated or promoted, for people.
+    /// A human-readable reason why it is not being updated or promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// A copy was promoted, and its host has not made it the volume yet.
+    /// A copy was promoted, but its host has not turned it into the volume yet.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub promoting: bool,
 }
@@ -29,21 +29,21 @@ pub struct StandbyView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct PromoteRequest {
-    /// Name or id of the node with the copy. None: the newest copy.
+    /// Name or id of the node with the copy; defaults to the newest copy.
     #[serde(default)]
     pub node: Option<String>,
 }
 
-/// A standby copy that counts from now on.
+/// A standby copy that is now authoritative.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PromotedView {
     /// The volumes of the copy.
     pub volumes: Vec<String>,
     /// The name of its host.
     pub node: String,
-    /// It has every write before this time.
+    /// The copy contains every write before this time.
     pub taken_at: Timestamp,
-    /// The name of the former host, if that is a member.
+    /// The name of the previous host, if it is still a member.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former_node: Option<String>,
     /// When that host was declared down.
@@ -55,14 +55,14 @@ pub struct PromotedView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum RoundMode {
-    /// They run. The copy is inconsistent.
+    /// They keep running, so the copy is inconsistent.
     Live,
-    /// They run, and are paused for the last changes.
+    /// They are paused only while the final changes are copied.
     Paused {
-        /// The round fails after a pause of this length.
+        /// The round fails if the pause exceeds this.
         max_pause: Milliseconds,
     },
-    /// None runs, and none can start.
+    /// They are stopped and cannot start.
     Stopped,
 }
 
@@ -70,24 +70,23 @@ pub enum RoundMode {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OfferRoundRequest {
-    /// The host that may have the changes.
+    /// The host that may fetch the changes.
     pub to: NodeId,
-    /// Random.
+    /// A random round id.
     pub round: u64,
     /// See [`RoundMode`].
     pub mode: RoundMode,
-    /// By name. Other volumes of these names are not sent.
+    /// The expected volume identities, by name. A different volume with the same name is not sent.
     pub expected: BTreeMap<String, VolumeIdentity>,
-    /// The time until the next round. The host keeps the hashes of the blocks somewhat longer.
+    /// The time until the next round. The host keeps the block hashes slightly longer.
     pub interval: Milliseconds,
 }
 
-/// A volume as its host has it.
+/// A volume on the source host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OfferedVolume {
     /// Its id and generation.
     pub identity: VolumeIdentity,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
 }
 
@@ -96,7 +95,7 @@ pub struct OfferedVolume {
 pub struct RoundOffer {
     /// By name.
     pub volumes: BTreeMap<String, OfferedVolume>,
-    /// The last round that this host has sent to the other one, if it still has its hashes.
+    /// The last round that this host sent to the receiver, if it still has its hashes.
     pub base: Option<u64>,
 }
 
@@ -109,24 +108,24 @@ pub struct ReceiveRoundRequest {
     /// Its address.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// As in the offer.
+    /// The round id from the offer.
     pub round: u64,
     /// The response of that host.
     pub offer: RoundOffer,
-    /// A time before the offer. None: the round is [`RoundMode::Live`].
+    /// A time before the offer. `None` for a [`RoundMode::Live`] round.
     pub taken_at: Option<Timestamp>,
     /// For the last round of a move: the copy becomes the volumes, with this generation.
     pub generation: Option<u64>,
 }
 
-/// `POST /v1/host/standbys/{copy}/changes`, answered by the changes.
+/// `POST /v1/host/standbys/{copy}/changes`, which returns the changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ChangesQuery {
-    /// As in the offer.
+    /// The round id from the offer.
     pub round: u64,
-    /// The round that the copy has. Without it the body is the index of the copy.
+    /// The round that the copy is at. If it is absent, the body is the copy's index.
     pub base: Option<u64>,
 }
 
@@ -144,9 +143,9 @@ pub struct HostPromoteRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReleaseStandbyRequest {
-    /// As the host has reported it. A copy that has changed since stays.
+    /// The copy as the host reported it. It is kept if it has changed since.
     pub copy: StandbyCopy,
-    /// It becomes volumes with other names.
+    /// Keep its data as renamed volumes.
     pub keep_data: bool,
 }
 
@@ -154,6 +153,6 @@ pub struct ReleaseStandbyRequest {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SetAsideRequest {
-    /// A volume with a newer generation is not meant.
+    /// A volume with a newer generation is left alone.
     pub until: u64,
 }

@@ -1,5 +1,5 @@
-//! The log of a task in transfer: as lines of JSON for any client, and as binary records for our own programs, which read them
-//! many times faster.
+//! The wire formats of a task's log: JSON lines for any client, and binary records for our own programs, which parse
+//! them many times faster.
 //!
 //! A record:
 //!
@@ -8,7 +8,7 @@
 //! | 4 | length of the text, little endian |
 //! | 8 | nanoseconds since the Unix epoch, little endian |
 //! | 1 | bit 0: standard error; bit 1: the line continues in the next record |
-//! | n | the text, UTF-8, without the line end |
+//! | n | the text, UTF-8, without the newline |
 
 use std::borrow::Cow;
 use std::pin::Pin;
@@ -20,26 +20,26 @@ use stack_model::TaskId;
 use crate::ClientError;
 use crate::views::{LogLine, OutputStream};
 
-/// The content type of records. Who accepts it may still get lines of JSON, from an older host.
+/// The content type of binary records. A client that accepts it may still get JSON lines from an older host.
 pub const LOG_RECORDS: &str = "application/vnd.stack.log-records";
 
-/// The bytes before the text of each record.
+/// The size of a record's header in bytes.
 pub const RECORD_HEAD: usize = 13;
 
 /// Appends a record.
 pub fn write_record(time_nanoseconds: u64, stream: OutputStream, text: &str, partial: bool, to: &mut Vec<u8>) {
-    // No record of a log has more than 16 KiB.
+    // A log record is at most 16 KiB.
     to.extend_from_slice(&u32::try_from(text.len()).unwrap_or(0).to_le_bytes());
     to.extend_from_slice(&time_nanoseconds.to_le_bytes());
     to.push(u8::from(stream == OutputStream::Stderr) | u8::from(partial) << 1);
     to.extend_from_slice(text.as_bytes());
 }
 
-/// Lines of one task that came at once.
+/// A batch of lines from one task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogBlock {
     task: TaskId,
-    /// Of all lines: a million texts of their own would cost more than their way here.
+    /// The text of all lines in one buffer. Allocating a string per line would cost more than the transfer.
     text: String,
     lines: Vec<Line>,
 }
@@ -65,19 +65,17 @@ impl LogBlock {
         self.lines.push(Line { time_nanoseconds, stream, partial, end: self.text.len() });
     }
 
-    /// How many lines there are.
     #[must_use]
     pub fn len(&self) -> usize {
         self.lines.len()
     }
 
-    /// Whether there are none.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.lines.is_empty()
     }
 
-    /// The line with this number.
+    /// The line at this index.
     #[must_use]
     pub fn get(&self, number: usize) -> Option<LogLine<'_>> {
         let place = self.lines.get(number)?;
@@ -91,7 +89,7 @@ impl LogBlock {
         })
     }
 
-    /// Leaves out the lines that are not to be kept.
+    /// Keeps only the lines for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&LogLine<'_>) -> bool) {
         let mut kept = Self::with_capacity(self.task, self.text.len());
         for line in self.iter().filter(|line| keep(line)) {
@@ -100,13 +98,12 @@ impl LogBlock {
         *self = kept;
     }
 
-    /// All of them, in order.
     pub fn iter(&self) -> impl Iterator<Item = LogLine<'_>> {
         (0..self.len()).filter_map(|number| self.get(number))
     }
 }
 
-/// The whole records of what came.
+/// Takes all complete records from the buffer.
 fn take_records(task: TaskId, buffer: &mut BytesMut) -> Result<LogBlock, String> {
     let mut block = LogBlock::with_capacity(task, buffer.len());
     let mut left = &buffer[..];
@@ -124,7 +121,7 @@ fn take_records(task: TaskId, buffer: &mut BytesMut) -> Result<LogBlock, String>
     Ok(block)
 }
 
-/// The whole lines of what came.
+/// Takes all complete JSON lines from the buffer.
 fn take_lines(task: TaskId, buffer: &mut BytesMut) -> Result<LogBlock, String> {
     let Some(end) = buffer.iter().rposition(|&byte| byte == b'\n') else { return Ok(LogBlock::with_capacity(task, 0)) };
     let whole = buffer.split_to(end + 1);
@@ -136,7 +133,7 @@ fn take_lines(task: TaskId, buffer: &mut BytesMut) -> Result<LogBlock, String> {
     Ok(block)
 }
 
-/// The output of a task as it comes, many lines at a time.
+/// A stream of a task's output, in batches of lines.
 pub struct TaskLog {
     task: TaskId,
     target: String,
@@ -168,10 +165,10 @@ impl TaskLog {
         Self { task, target, is_records, stream: Box::pin(stream), buffer: BytesMut::new() }
     }
 
-    /// The next lines; `None` when there are no more.
+    /// The next batch, or `None` at the end of the stream.
     ///
     /// # Errors
-    /// When the connection breaks, or brings something else.
+    /// Fails if the connection is lost or the data is malformed.
     pub async fn next(&mut self) -> Result<Option<LogBlock>, ClientError> {
         while let Some(chunk) = self.stream.next().await {
             self.buffer.extend_from_slice(&chunk?);
@@ -199,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_line_that_is_not_whole_waits_for_its_end() {
+    fn an_incomplete_line_is_buffered_until_it_ends() {
         let text = format!(
             r#"{{"task":"{}","time_nanoseconds":1,"stream":"stdout","line":"a\nb","partial":false}}"#,
             TaskId::from_bits(1)
@@ -218,7 +215,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_come_whole_however_they_are_cut(
+        fn records_are_reassembled_from_any_chunking(
             lines in proptest::collection::vec((any::<u64>(), any::<bool>(), ".{0,40}", any::<bool>()), 0..20),
             at in 1usize..200,
         ) {
@@ -245,7 +242,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = take_records(TaskId::from_bits(7), &mut BytesMut::from(bytes.as_slice()));
         }
     }

@@ -1,4 +1,4 @@
-//! Bodies and streams of the routes of tasks.
+//! Bodies and streams of the task routes.
 
 use std::collections::BTreeMap;
 
@@ -14,7 +14,7 @@ pub mod usage;
 
 pub use frames::{Frame, FrameError, FrameReader, Frames, ReadFrameError, WindowSize};
 
-/// What the streams of tasks are in both directions: [`frames`].
+/// The content type of bidirectional task streams; see [`frames`].
 pub const FRAMES: &str = "application/vnd.stack.frames";
 
 /// The content of the first frame of `POST /v1/tasks/{task}/exec`.
@@ -26,31 +26,31 @@ pub struct ExecRequest {
     /// Added to the container's environment.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// `USER[:GROUP]`, in place of the container's.
+    /// `USER[:GROUP]`; overrides the container's user.
     #[serde(default)]
     pub user: Option<String>,
-    /// In place of the container's.
+    /// Overrides the container's working directory.
     #[serde(default)]
     pub working_dir: Option<String>,
-    /// All capabilities and no filter of system calls.
+    /// Run with all capabilities and no seccomp filter.
     #[serde(default)]
     pub privileged: bool,
-    /// The command has a terminal.
+    /// Allocate a TTY.
     #[serde(default)]
     pub tty: bool,
     /// Standard input follows in frames; otherwise it is empty.
     #[serde(default)]
     pub input: bool,
-    /// The answer ends when the command runs, and the command goes on.
+    /// End the response once the command has started, and leave it running.
     #[serde(default)]
     pub detach: bool,
-    /// Of the terminal at the start.
+    /// The initial terminal size.
     #[serde(default)]
     pub size: Option<WindowSize>,
 }
 
 impl std::fmt::Debug for ExecRequest {
-    /// Without the values of the environment.
+    /// Omits the values of environment variables.
     fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         formatter
             .debug_struct("ExecRequest")
@@ -69,15 +69,15 @@ pub struct AttachRequest {
     /// Standard input follows in frames.
     #[serde(default)]
     pub input: bool,
-    /// Of the client's terminal.
+    /// The size of the client's terminal.
     #[serde(default)]
     pub size: Option<WindowSize>,
 }
 
-/// The content of the first frame of the answer to [`AttachRequest`].
+/// The content of the first frame of the response to [`AttachRequest`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AttachedView {
-    /// The process has a terminal.
+    /// The process has a TTY.
     pub tty: bool,
     /// The process reads standard input.
     pub input: bool,
@@ -86,7 +86,7 @@ pub struct AttachedView {
 /// The content of the last frame of a stream.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Ended {
-    /// Of the process: 128 and the number after a signal, 126 or 127 if the program could not be run.
+    /// The process's exit code: 128 + signal if it was killed, and 126 or 127 if the program could not be run.
     #[serde(default)]
     pub exit_code: Option<i32>,
     /// Why there is no exit code, or why the program could not be run.
@@ -98,7 +98,7 @@ pub struct Ended {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 pub struct PathQuery {
-    /// In the container.
+    /// The path in the container.
     pub path: String,
 }
 
@@ -108,32 +108,32 @@ pub struct PathQuery {
 pub struct PutFilesQuery {
     /// A directory in the container.
     pub path: String,
-    /// The files belong to the user that the container runs as, and not to those that the archive names.
+    /// Make the container's user the owner of the files, instead of the owners in the archive.
     #[serde(default)]
     pub as_container_user: bool,
-    /// A directory does not replace a file, nor a file a directory.
+    /// Do not replace a file with a directory, or a directory with a file.
     #[serde(default)]
     pub keeps_kinds: bool,
 }
 
-/// What is at a path of a container.
+/// File metadata for a path in a container.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PathView {
-    /// The last part of the path.
+    /// The last component of the path.
     pub name: String,
     /// In bytes.
     pub size_bytes: u64,
-    /// Kind and permissions, see inode(7).
+    /// File type and permissions; see inode(7).
     pub mode: u32,
     /// Seconds since the Unix epoch.
     pub modified: i64,
-    /// Where a symbolic link leads: a path in the container.
+    /// The target of a symlink, as a path in the container.
     #[serde(default)]
     pub link_target: Option<String>,
 }
 
 impl PathView {
-    /// Whether it is a directory, and no link to one.
+    /// Whether it is a directory. A symlink to one does not count.
     #[must_use]
     pub const fn is_directory(&self) -> bool {
         const KIND: u32 = 0o170_000;
@@ -150,57 +150,57 @@ pub struct ForwardRequest {
     pub port: u16,
 }
 
-/// The content of the first frame of `POST /v1/stacks/{stack}/run`: a container that is made for one command.
+/// The content of the first frame of `POST /v1/stacks/{stack}/run`: a one-off container for one command.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RunRequest {
-    /// Whose image, environment, networks, volumes, secrets and configs it has.
+    /// The service whose image, environment, networks, volumes, secrets and configs it uses.
     pub service: ServiceName,
-    /// In place of the service's command. Empty: the service's.
+    /// Overrides the service's command unless it is empty.
     #[serde(default)]
     pub command: Vec<String>,
-    /// In place of the service's entrypoint.
+    /// Overrides the service's entrypoint.
     #[serde(default)]
     pub entrypoint: Option<String>,
     /// Added to the service's environment.
     #[serde(default)]
     pub environment: BTreeMap<String, String>,
-    /// `USER[:GROUP]`, in place of the service's.
+    /// `USER[:GROUP]`; overrides the service's user.
     #[serde(default)]
     pub user: Option<String>,
-    /// In place of the service's.
+    /// Overrides the service's working directory.
     #[serde(default)]
     pub working_dir: Option<String>,
-    /// The host, by name or id; otherwise one that has the service's data, or runs one of its tasks.
+    /// The host's name or id. Defaults to one that has the service's data or runs one of its tasks.
     #[serde(default)]
     pub node: Option<String>,
-    /// It has a terminal.
+    /// Allocate a TTY.
     #[serde(default)]
     pub tty: bool,
     /// Standard input follows in frames; otherwise it is empty.
     #[serde(default)]
     pub input: bool,
-    /// Of the terminal at the start.
+    /// The initial terminal size.
     #[serde(default)]
     pub size: Option<WindowSize>,
 }
 
-/// The content of the first frame of `POST /v1/host/run`. It has secrets in it.
+/// The content of the first frame of `POST /v1/host/run`. Contains secrets.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HostRunRequest {
-    /// What the operator wants.
+    /// The operator's request.
     pub run: RunRequest,
     /// For the container's name, and for placeholders.
     pub id: TaskId,
-    /// The host's own name.
+    /// The host's node name.
     pub node_name: String,
-    /// What a task of the service would be here.
+    /// The assignment that a task of the service would have on this host.
     pub assigned: AssignedTask,
-    /// What its secrets and configs hold.
+    /// The contents of its secrets and configs.
     pub contents: Contents,
     /// By registry.
     pub credentials: BTreeMap<String, RegistryCredential>,
-    /// The task whose network namespace it shares; otherwise it has addresses of its own.
+    /// The task whose network namespace it shares. Otherwise it gets its own addresses.
     pub joins: Option<TaskId>,
 }

@@ -18,13 +18,12 @@ use crate::changes::JobView;
 pub struct ClusterView {
     /// 25 characters.
     pub cluster_id: String,
-    /// The state's revision at the controller that answers.
+    /// The state revision on the responding controller.
     pub revision: u64,
     /// The leader's node, if one is known.
     pub leader: Option<NodeId>,
-    /// The controllers.
     pub controllers: Vec<ControllerView>,
-    /// The certificate of the cluster's authority, PEM.
+    /// The cluster's CA certificate, PEM.
     #[serde(default)]
     pub ca_certificate: String,
 }
@@ -32,42 +31,42 @@ pub struct ClusterView {
 /// One controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ControllerView {
-    /// Its node.
+    /// Id of its node.
     pub node: NodeId,
     /// Its node's name.
     pub name: String,
-    /// Where it listens.
+    /// Its listen address.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// It has a vote; one that is still catching up has none.
+    /// Whether it is a voter. A controller that is still catching up is not.
     pub voter: bool,
-    /// It leads.
+    /// Whether it is the leader.
     pub leader: bool,
 }
 
-/// What `cluster init` and `cluster join` answer.
+/// The response to `cluster init` and `cluster join`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberView {
     /// Id of the cluster.
     pub cluster_id: String,
-    /// Who this host is now.
+    /// This host's node id.
     pub node: NodeId,
-    /// What it may do.
+    /// This host's role.
     pub role: NodeRole,
 }
 
-/// `GET /v1/local`: what a host says of itself on its local socket, whether or not it is in a cluster.
+/// `GET /v1/local`: a host's status on its local socket, whether or not it is in a cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LocalView {
     /// The version of `stackd`.
     pub version: String,
-    /// Its process.
+    /// The daemon's pid.
     pub pid: u32,
-    /// `None`: in no cluster.
+    /// `None` if the host is not in a cluster.
     pub member: Option<MemberView>,
-    /// On a controller: Raft knows a leader.
+    /// On a controller, whether Raft knows a leader.
     pub has_leader: bool,
-    /// The start of the daemon. 0: it is of a release that did not say so.
+    /// When the daemon started; 0 for releases that do not report it.
     #[serde(default)]
     pub started_at: Timestamp,
 }
@@ -75,11 +74,11 @@ pub struct LocalView {
 /// `GET /v1/cluster/tokens`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TokensView {
-    /// Lets a host join as a worker.
+    /// The join token for workers.
     pub worker: String,
-    /// Lets a host join as a controller.
+    /// The join token for controllers.
     pub controller: String,
-    /// Where they can be used.
+    /// The controller addresses to join through.
     #[schema(value_type = Vec<String>)]
     pub controllers: Vec<SocketAddr>,
 }
@@ -91,32 +90,31 @@ pub struct NodeView {
     pub id: NodeId,
     /// Unique among the nodes.
     pub name: String,
-    /// Where its `stackd` listens.
+    /// The address that its `stackd` listens on.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// What it may do.
     pub role: NodeRole,
-    /// It is the leader.
+    /// Whether it is the leader.
     pub leader: bool,
-    /// Whether it takes tasks.
+    /// Whether it accepts tasks.
     pub availability: Availability,
-    /// Whether it is heard.
+    /// Whether the leader receives its heartbeats.
     pub readiness: Readiness,
-    /// Since when.
+    /// When `readiness` last changed.
     pub readiness_since: Timestamp,
     /// The user's labels.
     pub labels: BTreeMap<String, String>,
-    /// What it says of itself.
+    /// The properties that the node reported.
     pub description: NodeDescription,
-    /// How many tasks it has that have not ended.
+    /// The number of its unfinished tasks.
     pub tasks: u32,
-    /// Processors kept free for tasks, in thousandths of one.
+    /// CPU reserved by tasks, in millicores.
     pub cpu_reserved_millis: u64,
-    /// Memory kept free for tasks, in bytes.
+    /// Memory reserved by tasks, in bytes.
     pub memory_reserved_bytes: u64,
 }
 
-/// How a service stands.
+/// The status of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ServiceView {
     /// `stack/service`.
@@ -125,25 +123,25 @@ pub struct ServiceView {
     pub mode: String,
     /// As in the stack file.
     pub image: String,
-    /// What the tasks run.
+    /// The image digest that the tasks run.
     pub digest: Option<Digest>,
-    /// How many tasks it should have.
+    /// The desired number of tasks.
     pub desired: u32,
-    /// How many serve, of whichever version.
+    /// The number of ready tasks of any version.
     pub ready: u32,
-    /// How many serve, of the present version.
+    /// The number of ready tasks of the current version.
     pub updated: u32,
-    /// How many ended in failure and are not started again.
+    /// The number of tasks that failed and are not restarted.
     pub failed: u32,
-    /// Nothing is under way and everything is as wanted.
+    /// Nothing is in progress and the desired state is reached.
     pub converged: bool,
     /// It is being removed.
     pub removing: bool,
-    /// `rolling`, `rolling back`, `paused`, `rolled back`; `None`: no rollout.
+    /// `rolling`, `rolling back`, `paused` or `rolled back`; `None` if there is no rollout.
     pub update: Option<String>,
-    /// Why the rollout is not simply rolling.
+    /// Why the rollout was paused or rolled back.
     pub update_reason: Option<String>,
-    /// Slots that no node can take, and why.
+    /// Slots that cannot be scheduled, and why.
     pub unplaced: Option<UnplacedView>,
     /// Published ports, as `8080->80/tcp`.
     pub ports: Vec<String>,
@@ -155,61 +153,60 @@ pub struct ServiceView {
     pub stopped: bool,
 }
 
-/// Slots that no node can take.
+/// Slots that cannot be scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UnplacedView {
-    /// The number.
+    /// The number of slots.
     pub count: u32,
-    /// Why, with counts.
+    /// The reason, with node counts.
     pub reason: String,
 }
 
-/// How a task stands.
+/// The status of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskView {
     /// Id of the task.
     pub id: TaskId,
     /// `stack/service`.
     pub service: ServiceKey,
-    /// The slot.
     pub slot: Slot,
     /// Id of the node.
     pub node: NodeId,
-    /// The node's name; its id where the node has left.
+    /// The node's name, or its id if it has left the cluster.
     pub node_name: String,
-    /// The node is heard.
+    /// Whether its node is up.
     pub node_ready: bool,
     /// As in the stack file.
     pub image: String,
-    /// What it runs.
+    /// The image digest that it runs.
     pub digest: Option<Digest>,
     /// Whether it should run.
     pub desired: DesiredState,
-    /// It is of the service's present version.
+    /// Whether it has the service's current version.
     pub current: bool,
-    /// How far it has come.
+    /// Its lifecycle phase.
     pub phase: Phase,
-    /// It serves.
+    /// Whether it is ready to serve traffic.
     pub ready: bool,
-    /// The verdict of its health check.
+    /// The result of its health check.
     pub health: Option<Health>,
-    /// How often its container was started again.
+    /// The container's restart count.
     pub restarts: u32,
-    /// Why it is not further.
+    /// Why it is not progressing.
     pub message: Option<String>,
-    /// Of the last end of its container.
+    /// The container's last exit code.
     pub exit_code: Option<i32>,
-    /// The last end was for want of memory.
+    /// The last exit was caused by the OOM killer.
     pub out_of_memory: bool,
     /// The engine's id of its container.
     pub container: Option<String>,
-    /// Its first process on its host.
+    /// The pid of its main process on its host.
     pub pid: Option<u32>,
     /// Published ports, as `8080->80/tcp`.
     pub ports: Vec<String>,
-    /// Since when the phase and readiness are what they are, by its host's clock.
+    /// When its phase or readiness last changed, by its host's clock.
     pub since: Timestamp,
-    /// When it was decided.
+    /// When it was scheduled.
     pub created_at: Timestamp,
     /// The paths in its container with an anonymous volume.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -219,17 +216,16 @@ pub struct TaskView {
 /// One stack in a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StackView {
-    /// Its name.
     pub name: StackName,
     /// The revision that last changed it.
     pub revision: u64,
-    /// How many services.
+    /// The number of services.
     pub services: u32,
-    /// How many tasks serve.
+    /// The number of ready tasks.
     pub ready: u32,
-    /// How many tasks should.
+    /// The desired number of tasks.
     pub desired: u32,
-    /// Everything is as wanted.
+    /// The desired state is reached.
     pub converged: bool,
     /// It is being removed.
     pub removing: bool,
@@ -242,16 +238,16 @@ pub struct StackView {
 pub struct StackDetail {
     /// As in the listing.
     pub stack: StackView,
-    /// What is wanted.
+    /// The desired state.
     pub spec: StackSpec,
 }
 
-/// `GET /v1/stacks/{stack}/status`: what a waiting deploy follows.
+/// `GET /v1/stacks/{stack}/status`: the status that a waiting deploy polls.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StackStatus {
     /// The state's revision that this was read from.
     pub revision: u64,
-    /// `None`: there is no such stack (any more).
+    /// `None` if the stack does not exist.
     pub stack: Option<StackView>,
     /// Its services.
     pub services: Vec<ServiceView>,
@@ -259,14 +255,14 @@ pub struct StackStatus {
     pub tasks: Vec<TaskView>,
 }
 
-/// What became of an image's name.
+/// The result of resolving an image name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ResolvedImage {
     /// As in the stack file.
     pub reference: String,
-    /// What the tasks run.
+    /// The image digest that the tasks run.
     pub digest: Digest,
-    /// Where the answer came from.
+    /// Where the digest came from.
     pub source: ImageSource,
     /// Why the digest may differ from the one that the registry has now.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -277,46 +273,46 @@ pub struct ResolvedImage {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageSource {
-    /// It stood in the reference.
+    /// The reference included it.
     Reference,
-    /// Its registry.
+    /// The image's registry.
     Registry,
-    /// Hosts that have it loaded.
+    /// Hosts that have the image loaded.
     Loaded {
-        /// How many have it.
+        /// The number of hosts that have it.
         nodes: u32,
-        /// Of how many that were asked.
+        /// The number of hosts that were queried.
         asked: u32,
     },
-    /// It is what the stack runs already: its registry did not answer for it.
+    /// The digest that the stack already runs, because the registry did not resolve the name.
     Deployed,
 }
 
-/// What `PUT /v1/stacks/{stack}` answers.
+/// The response to `PUT /v1/stacks/{stack}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DeployResponse {
-    /// The stack's.
+    /// The stack's revision.
     pub revision: u64,
-    /// False: everything was already as asked.
+    /// False if the stack was already up to date.
     pub changed: bool,
     /// One for each distinct reference.
     pub images: Vec<ResolvedImage>,
-    /// Remarks for people.
+    /// Human-readable notes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// Data that services no longer see.
+    /// Warnings about data that services can no longer access.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_warnings: Vec<String>,
 }
 
-/// What `POST /v1/stacks/{stack}/plan` answers: what a deploy would do at once.
+/// The response to `POST /v1/stacks/{stack}/plan`: what a deploy would do immediately.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PlanView {
-    /// The revision that a deploy would replace; 0: none.
+    /// The revision that a deploy would replace; 0 for a new stack.
     pub revision: u64,
-    /// False: everything is already as asked.
+    /// False if the stack is already up to date.
     pub changed: bool,
-    /// One for each service of either spec.
+    /// One for each service in the old or new spec.
     pub services: Vec<ServicePlan>,
     /// One for each distinct reference.
     pub images: Vec<ResolvedImage>,
@@ -326,7 +322,7 @@ pub struct PlanView {
     /// Data that the deploy would detach or lose, and conflicts of shipped files.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub data_warnings: Vec<String>,
-    /// The content that leaves the client. `stack plan` fills it in.
+    /// The content that the client would upload. `stack plan` fills it in.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub uploads: Vec<crate::shipping::Upload>,
 }
@@ -336,110 +332,110 @@ pub struct PlanView {
 pub struct ServicePlan {
     /// `stack/service`.
     pub key: ServiceKey,
-    /// In one word.
+    /// The kind of change.
     pub action: PlanAction,
     /// The fields that differ: path, old value, new value.
     pub differences: Vec<Difference>,
-    /// Tasks that would be started at once, as `slot on node`.
+    /// Tasks that would be started immediately, as `slot on node`.
     pub starts: Vec<String>,
-    /// Tasks that would be asked to end at once, as `slot on node`.
+    /// Tasks that would be stopped immediately, as `slot on node`.
     pub stops: Vec<String>,
-    /// Tasks that would be replaced one after the other.
+    /// The number of tasks that would be replaced by a rolling update.
     pub replaces: u32,
-    /// Slots that no node could take, and why.
+    /// Slots that could not be scheduled, and why.
     pub unplaced: Option<UnplacedView>,
-    /// Remarks for people.
+    /// Human-readable notes.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
 }
 
-/// One field that differs between what is and what is wanted.
+/// One field that differs between the current and the desired spec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Difference {
     /// Such as `container.environment.LEVEL`.
     pub path: String,
-    /// As JSON; `None`: it was not there.
+    /// The old value as JSON; `None` if the field is added.
     pub old: Option<String>,
-    /// As JSON; `None`: it goes.
+    /// The new value as JSON; `None` if the field is removed.
     pub new: Option<String>,
 }
 
-/// What would happen to a service, in one word.
+/// The kind of change to a service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PlanAction {
-    /// It is new.
+    /// It is created.
     Create,
     /// Its tasks are replaced.
     Replace,
-    /// It changes, its tasks stay.
+    /// It changes without replacing its tasks.
     Update,
-    /// It goes.
+    /// It is removed.
     Remove,
-    /// It stays as it is.
+    /// It is unchanged.
     Keep,
 }
 
-/// What a write answers.
+/// The response to a write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Written {
-    /// Of the state.
+    /// The state revision.
     pub revision: u64,
-    /// False: it was already so.
+    /// False if the write changed nothing.
     pub changed: bool,
 }
 
 /// One image on one host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageView {
-    /// The manifest's digest: what tasks are pinned to.
+    /// The manifest digest, which tasks are pinned to.
     pub digest: Digest,
-    /// The configuration's digest: Docker's image id.
+    /// The configuration digest, which is Docker's image id.
     pub id: Digest,
     /// Its names.
     pub references: Vec<String>,
-    /// Unpacked, in bytes.
+    /// The unpacked size, in bytes.
     pub size_bytes: u64,
     /// `registry`, `loaded` or `imported`.
     pub origin: String,
-    /// RFC 3339; as the image says.
+    /// The creation time from the image, in RFC 3339 format.
     pub created: Option<String>,
 }
 
-/// One image that the cluster keeps itself.
+/// One image stored in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ClusterImageView {
     /// Its name with a tag, or with the digest if it has no tag.
     pub reference: String,
     /// The digest of its manifest or index.
     pub digest: Digest,
-    /// The content that hosts keep for it, in bytes. Layers that another image has count in both.
+    /// The size of its content on hosts, in bytes. Shared layers count towards each image.
     pub bytes: u64,
     /// The hosts with a copy.
     pub hosts: Vec<String>,
     /// A service that needs it.
     pub service: Option<ServiceKey>,
-    /// When it came, or got its last tag.
+    /// When it was added or last tagged.
     pub changed_at: Timestamp,
 }
 
-/// One login of the cluster's registry.
+/// A token for the cluster's registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ImageTokenView {
-    /// Its name.
+    /// The user name.
     pub name: String,
-    /// It may only pull.
+    /// Whether it allows only pulls.
     pub read_only: bool,
-    /// When it was made.
+    /// When it was created.
     pub created_at: Timestamp,
 }
 
 /// One rule for signed images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TrustView {
-    /// Its name.
+    /// The rule's name.
     pub name: String,
-    /// Patterns of images; none: all.
+    /// Image patterns; empty matches all images.
     pub images: Vec<String>,
     /// The public key, PEM.
     pub key: String,
@@ -450,20 +446,19 @@ pub struct TrustView {
 pub struct PrunedView {
     /// Names and digests.
     pub removed: Vec<String>,
-    /// Freed bytes of transferred content.
+    /// The bytes freed, measured as transfer size.
     pub freed_bytes: u64,
 }
 
-/// One step that made an image, the last one first.
+/// One entry of an image's build history, which is listed newest first.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HistoryView {
-    /// RFC 3339; as the image says.
+    /// The creation time from the image, in RFC 3339 format.
     pub created: Option<String>,
     /// The instruction.
     pub created_by: Option<String>,
-    /// Its remark.
     pub comment: Option<String>,
-    /// Bytes of its files; none for a step without a layer.
+    /// The size of its files in bytes; absent for a step without a layer.
     pub size_bytes: Option<u64>,
 }
 
@@ -476,13 +471,13 @@ pub struct CheckedView {
     pub blobs: usize,
     /// The number of unpacked layers.
     pub layers: usize,
-    /// Bytes of blobs that nothing needs. A repair removes them.
+    /// The size of unused blobs in bytes. A repair removes them.
     pub unneeded_bytes: u64,
-    /// Damaged and missing parts.
+    /// Corrupt and missing parts.
     pub findings: Vec<FindingView>,
 }
 
-/// A damaged or missing part of a host's images.
+/// A corrupt or missing part of a host's images.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FindingView {
     /// `blob` or `layer`.
@@ -493,24 +488,24 @@ pub struct FindingView {
     pub problem: String,
     /// The images that need it.
     pub images: Vec<String>,
-    /// Whether a sound one has replaced it.
+    /// Whether it was replaced with an intact copy.
     pub repaired: bool,
 }
 
-/// One line of the answer to a pull that is asked for with `Accept: application/x-ndjson`. The last one is no progress.
+/// One line of the response to a pull with `Accept: application/x-ndjson`. The last line is the result.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum PullLine {
-    /// How far it is.
+    /// A progress update.
     Progress {
-        /// How much of its layers came, in bytes.
+        /// The layer bytes transferred so far.
         transferred_bytes: u64,
-        /// How much they have, those included that the host had before, in bytes.
+        /// The total size of the layers in bytes, including those that the host already had.
         total_bytes: u64,
     },
-    /// It is there.
+    /// The pull succeeded.
     Image(ImageView),
-    /// It failed.
+    /// The pull failed.
     Error(crate::ErrorBody),
 }
 
@@ -519,44 +514,43 @@ pub enum PullLine {
 pub struct RegistryView {
     /// Host and port.
     pub registry: String,
-    /// The name. The password is never shown.
+    /// The user name. The password is never returned.
     pub username: String,
 }
 
-/// A secret or a config. What a secret holds is never shown.
+/// A secret or a config. A secret's content is never returned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct FileView {
     /// Its name in the cluster.
     pub name: String,
-    /// The stack that brings it along; none: it was made by hand.
+    /// The stack that defines it; absent if it was created manually.
     pub stack: Option<StackName>,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// How much it holds, in bytes.
+    /// The content size, in bytes.
     pub bytes: u64,
-    /// Names what it holds without telling it: another content has another.
+    /// An opaque id that changes with the content but does not reveal it.
     pub content: ContentId,
-    /// When it was made by hand.
+    /// When it was created, if that was done manually.
     pub created_at: Option<Timestamp>,
     /// The stacks that use it.
     pub used_by: Vec<StackName>,
-    /// What it says: of one config that is asked for, if it is text.
+    /// The content, if a single config was requested and it is text.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub text: Option<String>,
 }
 
-/// The removal of a node. It has the fields of [`Written`].
+/// The result of removing a node. It includes the fields of [`Written`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RemovedNodeView {
-    /// Of the removal.
+    /// The revision of the removal.
     pub revision: u64,
     /// Always true.
     pub changed: bool,
     /// The volumes of services whose only copy was on the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_volumes: Vec<String>,
-    /// The same for images.
+    /// The images whose only copy was on the node.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub lost_images: Vec<String>,
 }
@@ -568,120 +562,121 @@ pub struct VolumeView {
     pub name: String,
     /// The names of the hosts that ran tasks with it, and still have it.
     pub nodes: Vec<String>,
-    /// The services that have it now.
+    /// The services that currently mount it.
     pub services: Vec<ServiceKey>,
-    /// The services among them whose only task must run on one host, by that host's name.
+    /// The services whose only task is pinned to a host by this volume, by host name.
     pub bound: BTreeMap<String, Vec<ServiceKey>>,
-    /// The names of the hosts with the only copy of data that a service needs, also one without tasks.
+    /// The names of the hosts with the only copy of data that a service needs, even a service without tasks.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub only_on: Vec<String>,
-    /// Bytes on all hosts that answered, if the request asks for sizes.
+    /// The total size on all hosts that responded, if sizes were requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub size_bytes: Option<u64>,
-    /// The move that is not complete.
+    /// The move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<crate::volumes::VolumeMoveView>,
-    /// The last move, if it was given up.
+    /// The last move, if it was abandoned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_move: Option<crate::volumes::FailedMoveView>,
-    /// The last backup by its schedule.
+    /// The last scheduled backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<crate::volumes::LastBackupView>,
-    /// Its standby copy, if it has one or shall have.
+    /// Its standby copy, if it has or should have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<crate::standby::StandbyView>,
 }
 
-/// One network between hosts.
+/// An overlay network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NetworkView {
     /// Its full name.
     pub name: String,
-    /// The revision that made it: one that was removed and made again under the same name has another.
+    /// The revision that created it, so a recreated network with the same name has a different id.
     #[serde(default)]
     pub id: u64,
     /// The VXLAN network identifier.
     pub vni: u32,
-    /// Whose it is; `None`: made by hand.
+    /// The owning stack; `None` if it was created manually.
     pub stack: Option<StackName>,
     /// IPv4 first.
     pub subnets: Vec<String>,
-    /// No way out of it.
+    /// The network has no external connectivity.
     pub internal: bool,
-    /// What it sends between hosts is encrypted.
+    /// Traffic between hosts is encrypted.
     pub encrypted: bool,
-    /// Containers that are no tasks may be on it.
+    /// Standalone containers may attach to it.
     pub attachable: bool,
-    /// In bytes; `None`: what fits between the hosts.
+    /// In bytes; `None` derives it from the underlay.
     pub mtu: Option<u32>,
-    /// As the user gave them.
+    /// The user's labels.
     pub labels: BTreeMap<String, String>,
     /// How many addresses are left.
     pub free_addresses: u32,
-    /// The hosts on it.
+    /// The attached hosts.
     pub hosts: Vec<NetworkHostView>,
-    /// The services on it.
+    /// The attached services.
     pub services: Vec<NetworkServiceView>,
-    /// The tasks on it.
+    /// The attached tasks.
     pub tasks: Vec<NetworkTaskView>,
-    /// The containers on it that belong to no stack.
+    /// The attached standalone containers.
     #[serde(default)]
     pub guests: Vec<NetworkGuestView>,
 }
 
-/// A container on a network that belongs to no stack.
+/// A standalone container on a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NetworkGuestView {
-    /// The id that its host gave it.
+    /// The container id.
     pub container: String,
-    /// Where it runs.
+    /// The node that runs it.
     pub node: String,
-    /// Its addresses there.
+    /// Its addresses on the network.
     pub addresses: Vec<String>,
-    /// Its names there.
+    /// Its DNS names on the network.
     pub names: Vec<String>,
 }
 
 /// A host on a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NetworkHostView {
-    /// Its name.
+    /// The node's name.
     pub node: String,
-    /// Where it is between hosts.
+    /// Its underlay address.
     #[serde(default)]
     pub underlay: String,
-    /// Its own addresses there: its containers' gateways.
+    /// Its own addresses on the network, which are its containers' gateways.
     pub addresses: Vec<String>,
-    /// Whether it does what was decided. Only where one network is asked for: the host itself is asked.
+    /// Whether it has applied the network's current state. Set only when a single network is requested, because this
+    /// queries the host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub convergence: Option<Convergence>,
 }
 
-/// Whether a host does on a network what was decided.
+/// Whether a host has applied a network's current state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(tag = "state", rename_all = "snake_case")]
 pub enum Convergence {
-    /// It does.
+    /// It is fully applied.
     InForce,
-    /// Not yet everything.
+    /// It is not fully applied yet.
     Behind {
-        /// Why, where the host knows more than that it has only just heard of it.
+        /// The cause, if the host knows one other than propagation delay.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         problem: Option<String>,
     },
-    /// It cannot be asked.
+    /// The host could not be queried.
     Unknown {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
 }
 
-/// What a host does of its networks.
+/// The applied state of a host's networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostNetworksView {
-    /// The generation of each network that is in force, by full name.
+    /// The applied generation of each network, by full name.
     pub generations: BTreeMap<String, u64>,
-    /// Why not everything is done that was decided.
+    /// Why the desired state is not fully applied.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -691,9 +686,9 @@ pub struct HostNetworksView {
 pub struct NetworkServiceView {
     /// `STACK/SERVICE`.
     pub service: String,
-    /// Its virtual addresses there.
+    /// Its VIPs on the network.
     pub addresses: Vec<String>,
-    /// Its names there.
+    /// Its DNS names on the network.
     pub names: Vec<String>,
 }
 
@@ -706,17 +701,17 @@ pub struct NetworkTaskView {
     pub service: String,
     /// Its host's name.
     pub node: String,
-    /// Its addresses there.
+    /// Its addresses on the network.
     pub addresses: Vec<String>,
     /// `not ready`, `serving` or `draining`.
     pub state: String,
 }
 
-/// Where output came from.
+/// The stream that output came from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum OutputStream {
-    /// Standard output, and both when there is a terminal.
+    /// Standard output. With a TTY, it includes standard error.
     Stdout,
     /// Standard error.
     Stderr,
@@ -731,16 +726,16 @@ pub struct LogLine<'a> {
     pub time_nanoseconds: u64,
     /// `stdout` or `stderr`.
     pub stream: OutputStream,
-    /// Without the line's end; bytes that are no UTF-8 are replaced.
+    /// The line without its newline. Invalid UTF-8 is replaced.
     #[schema(value_type = String)]
     pub line: Cow<'a, str>,
-    /// The line goes on in the next record.
+    /// The line continues in the next record.
     #[serde(default)]
     pub partial: bool,
 }
 
 impl LogLine<'_> {
-    /// The same with a text of its own.
+    /// Converts to a line that owns its text.
     #[must_use]
     pub fn into_owned(self) -> LogLine<'static> {
         LogLine { line: Cow::Owned(self.line.into_owned()), ..self }

@@ -14,7 +14,7 @@ use utoipa::{IntoParams, ToSchema};
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct VolumesQuery {
-    /// The hosts are asked for the sizes.
+    /// Query the hosts for volume sizes.
     #[serde(default)]
     pub sizes: bool,
 }
@@ -34,7 +34,7 @@ pub struct HostVolumesQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct VolumeNodeQuery {
-    /// Name or id of the node. Without it: every host with the volume.
+    /// Name or id of the node; defaults to every host with the volume.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
 }
@@ -42,7 +42,7 @@ pub struct VolumeNodeQuery {
 /// The content type of an archive.
 pub const TAR: &str = "application/x-tar";
 
-/// `GET /v1/volumes/{volume}/data`, answered by a tar archive.
+/// `GET /v1/volumes/{volume}/data`, which returns a tar archive.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
@@ -50,7 +50,7 @@ pub struct BackupQuery {
     /// Name or id of the node, if several have data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The containers with the volume are not paused.
+    /// Do not pause the containers that use the volume.
     #[serde(default)]
     pub live: bool,
 }
@@ -60,7 +60,7 @@ pub struct BackupQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct HostBackupQuery {
-    /// The containers with the volume are not paused.
+    /// Do not pause the containers that use the volume.
     #[serde(default)]
     pub live: bool,
 }
@@ -70,10 +70,10 @@ pub struct HostBackupQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct RestoreQuery {
-    /// Name or id of the node that gets the data. Without it: the host of the volume.
+    /// Name or id of the node to restore on; defaults to the volume's host.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-    /// The services with the volume are stopped, and started again whatever the result is.
+    /// Stop the services that use the volume, and restart them whatever the result.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stop: bool,
 }
@@ -83,11 +83,11 @@ pub struct RestoreQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct HostRestoreQuery {
-    /// The revision of the state. Older orders to remove the volume do not mean the new data.
+    /// The state revision. Older removal requests do not apply to the new data.
     pub generation: u64,
-    /// Labels for a volume that is not there, as a JSON object.
+    /// Labels for the volume if it must be created, as a JSON object.
     pub labels: String,
-    /// The replaced data stays, as another volume. The response is its name.
+    /// Keep the replaced data as another volume, and return its name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub keep: bool,
 }
@@ -97,22 +97,22 @@ pub struct HostRestoreQuery {
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct HostRemoveQuery {
-    /// A volume with a newer generation is not meant, and answered as missing.
+    /// A volume with a newer generation is left alone and reported as missing.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub until: Option<u64>,
 }
 
-/// A volume with the data of a backup.
+/// A volume restored from a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct RestoredVolumeView {
     /// The name of its host.
     pub node: String,
-    /// The names of hosts with former data.
+    /// The names of hosts that still have the previous data.
     pub outdated: Vec<String>,
     /// The volume that has the replaced data.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replaced: Option<String>,
-    /// The services that were stopped for the restore, and start again.
+    /// The services that were stopped for the restore and are restarting.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub restarted: Vec<ServiceKey>,
 }
@@ -121,27 +121,27 @@ pub struct RestoredVolumeView {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MoveVolumeRequest {
-    /// Name or id of the node that gets the data. None: the best one for its task.
+    /// Name or id of the target node; defaults to the best one for its task.
     #[serde(default)]
     pub to: Option<String>,
 }
 
-/// `POST /v1/host/volumes/{volume}/offer`, answered by the labels of the volume.
+/// `POST /v1/host/volumes/{volume}/offer`, which returns the volume's labels.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct OfferVolumeRequest {
-    /// The host that may have the data.
+    /// The host that may fetch the data.
     pub to: NodeId,
-    /// The revision of the command that began the move.
+    /// The revision of the command that started the move.
     pub generation: u64,
 }
 
-/// `GET /v1/host/volumes/{volume}/transfer`, answered by a tar archive.
+/// `GET /v1/host/volumes/{volume}/transfer`, which returns a tar archive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct TransferQuery {
-    /// As in the offer.
+    /// The generation from the offer.
     pub generation: u64,
 }
 
@@ -154,38 +154,38 @@ pub struct FetchVolumeRequest {
     /// Its address.
     #[schema(value_type = String)]
     pub address: SocketAddr,
-    /// The revision of the command that began the move.
+    /// The revision of the command that started the move.
     pub generation: u64,
     /// Labels of the volume.
     pub labels: BTreeMap<String, String>,
 }
 
-/// `POST /v1/host/volumes/{volume}/save`: a backup by the schedule of a volume.
+/// `POST /v1/host/volumes/{volume}/save`: a scheduled backup of a volume.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SaveVolumeRequest {
-    /// The begin of its name. The time follows.
+    /// The prefix of the backup's name, which is followed by the time.
     pub stem: String,
-    /// Its time in the schedule. A backup of this time that is there already is complete.
+    /// The scheduled time. An existing backup for this time counts as complete.
     pub due: Timestamp,
-    /// The place of the backups, and their number.
+    /// The backup destination and retention settings.
     pub spec: BackupSpec,
     /// The content of the secret that `spec` names.
     pub key: Option<Content>,
-    /// The task that runs the commands of `spec`.
+    /// The task that runs the hooks of `spec`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<TaskId>,
-    /// Another volume of the name is not backed up.
+    /// The expected volume identity. A different volume with the same name is not backed up.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expected: Option<VolumeIdentity>,
 }
 
-/// The last backup by the schedule of a volume.
+/// The last scheduled backup of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LastBackupView {
-    /// Its time in the schedule.
+    /// The time that it was scheduled for.
     pub due: Timestamp,
-    /// The reason, for people, if it failed.
+    /// A human-readable error, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// After a failure, the time of the last backup that succeeded.
@@ -193,27 +193,27 @@ pub struct LastBackupView {
     pub succeeded: Option<Timestamp>,
 }
 
-/// A move that is not complete.
+/// A move in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeMoveView {
-    /// The name of the host with the data.
+    /// The name of the source host.
     pub from: String,
-    /// The name of the host that gets it.
+    /// The name of the target host.
     pub to: String,
-    /// Begin of the move.
+    /// When the move started.
     pub since: Timestamp,
     /// `pre-copies its data`, `stops its tasks`, `copies its data`.
     pub step: String,
 }
 
-/// The last move, if it was given up.
+/// The last move, if it was abandoned.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FailedMoveView {
-    /// The name of the host that should have got the data.
+    /// The name of the intended target host.
     pub to: String,
-    /// The revision that began it.
+    /// The revision that started it.
     pub generation: u64,
-    /// The reason, for people.
+    /// A human-readable reason.
     pub reason: String,
 }
 
@@ -221,28 +221,27 @@ pub struct FailedMoveView {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum VolumeUserState {
-    /// It was not started yet.
+    /// It has not been started yet.
     Created,
-    /// It runs, or starts now.
+    /// It is running or starting.
     Running,
-    /// It has ended.
+    /// It has exited.
     Exited,
 }
 
-/// A container with a volume.
+/// A container that uses a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeUserView {
-    /// Its name.
+    /// The container's name.
     pub container: String,
     /// The task that it belongs to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub task: Option<TaskId>,
-    /// Its state.
     pub state: VolumeUserState,
 }
 
 impl VolumeUserView {
-    /// Whether the volume must stay for it. The ended container of a task is only kept for its log.
+    /// Whether the container still needs the volume. A task's exited container is kept only for its log.
     #[must_use]
     pub const fn needs_volume(&self) -> bool {
         self.task.is_none() || !matches!(self.state, VolumeUserState::Exited)
@@ -256,26 +255,23 @@ pub struct HostVolumeView {
     pub name: String,
     /// `local`.
     pub driver: String,
-    /// Options of the driver.
+    /// Driver options.
     pub options: BTreeMap<String, String>,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Creation on this host.
+    /// When it was created on this host.
     pub created_at: Timestamp,
-    /// The last start or end of a container with it.
+    /// The last time that a container using it started or exited.
     pub last_used_at: Option<Timestamp>,
-    /// Bytes of its files on the disk. None: counting takes too long.
+    /// Its size on disk in bytes. `None` if measuring it took too long.
     pub size_bytes: Option<u64>,
-    /// The containers with it, also ended ones.
+    /// The containers that use it, including exited ones.
     pub containers: Vec<VolumeUserView>,
 }
 
-/// A task with a volume.
+/// A task that uses a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct VolumeTaskView {
-    /// Its id.
     pub id: TaskId,
-    /// Its service.
     pub service: ServiceKey,
     /// The name of its host.
     pub node: String,
@@ -288,10 +284,10 @@ pub struct VolumeTaskView {
 pub struct VolumeHostView {
     /// The name of the host.
     pub node: String,
-    /// The volume there. None: the host did not answer.
+    /// The volume on that host. `None` if the host did not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub volume: Option<HostVolumeView>,
-    /// The reason why the host did not answer.
+    /// Why the host did not respond.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
 }
@@ -303,37 +299,36 @@ pub struct VolumeDetail {
     pub name: String,
     /// `local`.
     pub driver: String,
-    /// Options of the driver.
+    /// Driver options.
     pub options: BTreeMap<String, String>,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// Bytes on all hosts that answered.
+    /// The total size on all hosts that responded.
     pub size_bytes: Option<u64>,
-    /// The last start or end of a container with it.
+    /// The last time that a container using it started or exited.
     pub last_used_at: Option<Timestamp>,
-    /// The services with it.
+    /// The services that mount it.
     pub services: Vec<ServiceKey>,
-    /// The services among them whose only task must run on one host, by that host's name.
+    /// The services whose only task is pinned to a host by this volume, by host name.
     pub bound: BTreeMap<String, Vec<ServiceKey>>,
-    /// The tasks with it that have not ended.
+    /// The unfinished tasks that mount it.
     pub tasks: Vec<VolumeTaskView>,
-    /// The hosts with it.
+    /// The hosts that have it.
     pub hosts: Vec<VolumeHostView>,
-    /// The move that is not complete.
+    /// The move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<VolumeMoveView>,
-    /// The last move, if it was given up.
+    /// The last move, if it was abandoned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed_move: Option<FailedMoveView>,
-    /// The last backup by its schedule.
+    /// The last scheduled backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<LastBackupView>,
-    /// Its standby copy, if it has one or shall have.
+    /// Its standby copy, if it has or should have one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby: Option<crate::standby::StandbyView>,
 }
 
-/// A volume without a service and without a container.
+/// A volume that no service or container uses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UnusedVolumeView {
     /// Its name on the host.
@@ -342,9 +337,9 @@ pub struct UnusedVolumeView {
     pub node: NodeId,
     /// Name of the host.
     pub node_name: String,
-    /// Bytes of its files on the disk. None: counting takes too long.
+    /// Its size on disk in bytes. `None` if measuring it took too long.
     pub size_bytes: Option<u64>,
-    /// The last start or end of a container with it.
+    /// The last time that a container using it started or exited.
     pub last_used_at: Option<Timestamp>,
 }
 
@@ -353,6 +348,6 @@ pub struct UnusedVolumeView {
 pub struct RemovedVolumeView {
     /// Name of the host.
     pub node: String,
-    /// Freed bytes. None: counting takes too long.
+    /// The bytes freed. `None` if measuring them took too long.
     pub freed_bytes: Option<u64>,
 }

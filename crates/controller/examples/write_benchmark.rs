@@ -1,9 +1,9 @@
-//! How many writes a second the controllers acknowledge: `cargo run --release --example write_benchmark [SECONDS]`.
+//! Measures acknowledged writes per second: `cargo run --release --example write_benchmark [SECONDS]`.
 //!
-//! Each write is one command (a node's label set anew), proposed to the leader's store, on the disk of a majority before it
-//! counts. Controllers are in one process, with real logs in the temporary directory (`TMPDIR`) and real mutual TLS between
-//! them on loopback.
-// A benchmark speaks on standard output, and stops at the first thing that is not as it should be.
+//! Each write is one command (setting a node label), proposed to the leader's store and counted once a quorum has it on
+//! disk. The controllers run in one process, with real logs in the temporary directory (`TMPDIR`) and real mutual TLS
+//! over loopback.
+// A benchmark prints to stdout and panics on the first error.
 #![allow(clippy::print_stdout, clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::SocketAddr;
@@ -62,7 +62,7 @@ async fn free_address() -> SocketAddr {
 async fn wait_until(mut met: impl FnMut() -> bool) {
     let deadline = Instant::now() + Duration::from_secs(30);
     while !met() {
-        assert!(Instant::now() < deadline, "the cluster does not come up");
+        assert!(Instant::now() < deadline, "the cluster did not come up");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }

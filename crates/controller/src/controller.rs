@@ -1,4 +1,4 @@
-//! The life of one controller: creation, start, end.
+//! The controller lifecycle: bootstrap, start and shutdown.
 
 use std::io;
 use std::net::SocketAddr;
@@ -26,43 +26,38 @@ use crate::service::{ImageResolver, ServiceLayer};
 use crate::store::{self, Clock, OpenStoreError, ProposeError, Store, StoreConfig};
 use crate::tuning::Tuning;
 
-/// How often a controller looks whether its own certificate has ended: its state may come late, and its host may have slept.
+/// How often a controller checks whether its own certificate has expired. Its state may arrive late, and its host may
+/// have been suspended.
 const CERTIFICATE_LOOK: Duration = Duration::from_secs(10);
 
 /// What a controller needs to start.
 pub struct ControllerConfig {
-    /// The host's own; the controller keeps `raft-…` directories there.
+    /// The host's state directory, in which the controller keeps its `raft-…` directories.
     pub state_directory: PathBuf,
-    /// Of a node that is a controller.
+    /// The credentials of a controller node.
     pub credentials: Arc<Credentials>,
-    /// Where the other hosts reach it now. `None`: as it said when it became a member.
+    /// Its current advertised address. `None` uses the address that it joined with.
     pub address: Option<SocketAddr>,
     /// This host's clock.
     pub clock: Clock,
-    /// The numbers.
     pub tuning: Tuning,
-    /// Asks registries.
+    /// Resolves image names at registries.
     pub resolver: Arc<dyn ImageResolver>,
 }
 
-/// Why a controller does not start.
+/// Why a controller failed to start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The identity is that of a worker.
+    /// The identity belongs to a worker.
     #[error("node {node} is not a controller")]
-    NotAController {
-        /// Who it is.
-        node: NodeId,
-    },
-    /// The identity cannot be used.
+    NotAController { node: NodeId },
     #[error("the node's identity cannot be used")]
     Credentials(#[from] CredentialsError),
-    /// What is on the disk cannot be used.
     #[error("the controller's state cannot be opened")]
     Store(#[from] OpenStoreError),
 }
 
-/// A controller that was off until its certificate ended certifies itself, as long as it is a member.
+/// Issues a new certificate to this controller if its own expired while it was off, as long as it is still a member.
 fn stay_certified(store: &Store, credentials: &Credentials, state_directory: &Path) {
     let state = store.state();
     let Some(cluster) = state.identity.as_ref().filter(|_| state.nodes.contains_key(&credentials.identity().node))
@@ -71,9 +66,9 @@ fn stay_certified(store: &Store, credentials: &Credentials, state_directory: &Pa
     };
     let life = time::Duration::try_from(store.tuning().certificate_life).unwrap_or(time::Duration::days(90));
     match renewal::certify_itself(credentials, state_directory, cluster, life) {
-        Ok(true) => tracing::info!("the node's certificate had ended: this controller made itself a new one"),
+        Ok(true) => tracing::info!("the node's certificate had expired: this controller issued itself a new one"),
         Ok(false) => {}
-        Err(error) => tracing::error!(%error, "the node's certificate has ended, and no new one was made"),
+        Err(error) => tracing::error!(%error, "the node's certificate has expired, and issuing a new one failed"),
     }
 }
 
@@ -89,10 +84,7 @@ pub struct Controller {
 }
 
 impl Controller {
-    /// Opens the state and takes part in Raft. The router must be served, at the address that the cluster knows.
-    ///
-    /// # Errors
-    /// See [`StartError`].
+    /// Opens the state and joins Raft. The caller must serve the router at the address that the cluster knows.
     pub async fn start(config: ControllerConfig) -> Result<Self, StartError> {
         let identity = config.credentials.identity();
         let (NodeRole::Controller, Some(raft_id)) = (identity.role, identity.raft_id) else {
@@ -126,16 +118,13 @@ impl Controller {
         Ok(Self { store, service, router, metrics, stop, control: Mutex::new(Some(task)) })
     }
 
-    /// All routes of this controller: to be merged with the host's own and served by
+    /// All routes of this controller, to be merged with the host's own and served by
     /// [`serve_tls`](crate::http::listener::serve_tls) and [`serve_local`](crate::http::listener::serve_local).
     pub fn router(&self) -> axum::Router {
         self.router.clone()
     }
 
-    /// What it counts, in Prometheus' text form, with the closing mark.
-    ///
-    /// # Errors
-    /// When it cannot be written.
+    /// Renders the metrics in Prometheus text format, including the EOF marker.
     pub fn metrics(&self) -> Result<String, std::fmt::Error> {
         self.metrics.render(&self.store)
     }
@@ -152,12 +141,12 @@ impl Controller {
         &self.store
     }
 
-    /// Returns when this controller cannot go on, with the reason: its disk failed, or it cannot apply what was decided.
-    /// It must be shut down then, as what it acknowledges next might not be kept; what is on the disk can be started anew.
+    /// Returns the reason once this controller has failed: its disk failed, or it cannot apply a committed entry. It
+    /// must then be shut down, because later acknowledgements might not be durable. It can be restarted from its disk.
     pub async fn failed(&self) -> Arc<str> {
         let mut disk = self.store.failed();
         let disk = async {
-            // The channel's guard must not live across the next await.
+            // The channel's guard must not be held across the next await.
             let reason = disk.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
             match reason {
                 Some(reason) => reason,
@@ -171,75 +160,61 @@ impl Controller {
         }
     }
 
-    /// Lets another controller lead, stops, and lets go of the disk. A second call finds nothing to do.
+    /// Transfers leadership, stops, and releases the disk. Idempotent.
     pub async fn shutdown(&self) {
         self.stop.cancel();
         let control = self.control.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some(control) = control else { return };
         if let Err(error) = control.await {
-            tracing::error!(%error, "the leader's tasks did not end well");
+            tracing::error!(%error, "the leader's tasks did not shut down cleanly");
         }
         self.store.hand_over().await;
         self.store.shutdown().await;
     }
 }
 
-/// What a new cluster needs to know of its first host.
+/// The settings for a new cluster and its first host.
 #[derive(Debug, Clone)]
 pub struct FirstHost {
-    /// Where other hosts reach it.
+    /// Its advertised address.
     pub address: SocketAddr,
-    /// What it says of itself.
     pub description: NodeDescription,
-    /// The cluster encrypts networks that do not say otherwise.
+    /// Encrypt networks by default.
     pub encrypts_networks: bool,
-    /// For overlay networks; `None`: the built-in ones.
+    /// The pools for overlay networks. `None` uses the built-in ones.
     pub address_pools: Option<AddressPools>,
 }
 
-/// Why no cluster was made.
+/// Why creating a cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum BootstrapError {
-    /// This host is in a cluster.
-    #[error("this host is a member of the cluster {cluster_id} already")]
-    AlreadyMember {
-        /// Id of the cluster.
-        cluster_id: String,
-    },
-    /// Nothing can be written there.
+    #[error("this host is already a member of the cluster {cluster_id}")]
+    AlreadyMember { cluster_id: String },
+    /// The state directory is not writable.
     #[error("cannot prepare {}", path.display())]
     Directory {
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// No authority or certificate.
-    #[error("cannot make the cluster's certificates")]
+    #[error("cannot create the cluster's certificates")]
     Certificates(#[from] IssueError),
-    /// The identity cannot be used or written.
-    #[error("cannot take up the new identity")]
+    #[error("cannot use or save the new identity")]
     Credentials(#[from] CredentialsError),
-    /// Raft does not start.
+    /// Raft failed to start.
     #[error("cannot open the new state")]
     Store(#[from] OpenStoreError),
-    /// The state of a backup.
-    #[error("cannot write the state of the backup")]
+    #[error("cannot write the state from the backup")]
     State(#[source] SalvageError),
-    /// The backup was made before there was a cluster.
-    #[error("the backup has no cluster")]
+    /// The backup was taken before the cluster was initialized.
+    #[error("the backup contains no cluster")]
     NoCluster,
-    /// The first entries were not written.
     #[error("cannot write the cluster's first entries")]
     Propose(#[from] ProposeError),
 }
 
-/// Makes a new cluster of this host: its authority, its first state, and this host's identity, which is written last: a
-/// host that dies before that is in no cluster.
-///
-/// # Errors
-/// See [`BootstrapError`].
+/// Creates a new cluster on this host: the CA, the initial state and the host's identity. The identity is written last,
+/// so a host that crashes earlier is not in a cluster.
 pub async fn bootstrap(
     state_directory: &Path,
     host: FirstHost,
@@ -264,7 +239,7 @@ pub async fn bootstrap(
     add_first(state_directory, identity, host, tuning, Some(initialize)).await
 }
 
-/// Makes room for the data of a first controller.
+/// Prepares the state directory for the first controller.
 pub(crate) async fn prepare(state_directory: &Path) -> Result<(), BootstrapError> {
     if let Some(identity) = NodeIdentity::load(state_directory)? {
         return Err(BootstrapError::AlreadyMember { cluster_id: identity.cluster_id });
@@ -297,7 +272,8 @@ pub(crate) fn first_identity(
     })
 }
 
-/// Adds the first controller to the state, and writes its identity last. `initialize`: the first entry of a new cluster.
+/// Adds the first controller to the state, and writes its identity last. `initialize` is the first entry of a new
+/// cluster.
 pub(crate) async fn add_first(
     state_directory: &Path,
     identity: NodeIdentity,
@@ -332,36 +308,26 @@ pub(crate) async fn add_first(
     Ok(identity)
 }
 
-/// Why this host did not become a member.
+/// Why joining a cluster failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinClusterError {
-    /// This host is in a cluster.
-    #[error("this host is a member of the cluster {cluster_id} already")]
-    AlreadyMember {
-        /// Id of the cluster.
-        cluster_id: String,
-    },
-    /// Nothing can be written there.
+    #[error("this host is already a member of the cluster {cluster_id}")]
+    AlreadyMember { cluster_id: String },
+    /// The state directory is not writable.
     #[error("cannot prepare {}", path.display())]
     Directory {
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The cluster did not let it in.
+    /// The join request failed.
     #[error(transparent)]
     Join(#[from] JoinError),
-    /// The identity cannot be used or written.
-    #[error("cannot take up the new identity")]
+    #[error("cannot use or save the new identity")]
     Credentials(#[from] CredentialsError),
 }
 
-/// Makes this host a member of a cluster, and keeps the identity that it got.
-///
-/// # Errors
-/// See [`JoinClusterError`].
+/// Joins this host to a cluster, and saves its new identity.
 pub async fn join_cluster(state_directory: &Path, target: &JoinTarget) -> Result<NodeIdentity, JoinClusterError> {
     if let Some(identity) = NodeIdentity::load(state_directory)? {
         return Err(JoinClusterError::AlreadyMember { cluster_id: identity.cluster_id });
@@ -376,10 +342,8 @@ pub async fn join_cluster(state_directory: &Path, target: &JoinTarget) -> Result
     Ok(identity)
 }
 
-/// Removes what an attempt that was not finished left. A host without an identity was never a member with these.
-///
-/// # Errors
-/// When a directory cannot be removed.
+/// Removes the leftovers of an unfinished attempt. This is safe because a host without an identity was never a member
+/// with them.
 pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt as _;
     std::fs::DirBuilder::new().recursive(true).mode(0o700).create(state_directory)?;
@@ -392,16 +356,16 @@ pub fn remove_leftovers(state_directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Another controller is asked to lead this long at most before this one stops anyway.
+/// The maximum time to wait for a leadership transfer before stopping anyway.
 pub(crate) const HAND_OVER: Duration = Duration::from_millis(800);
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// The daemon spawns what these answer.
+    /// The daemon spawns these futures, so they must be `Send`.
     #[test]
-    fn what_the_daemon_spawns_can_be_sent_between_threads() {
+    fn spawned_futures_are_send() {
         const fn is_send<T: Send>(_: &T) {}
         fn futures(controller: &Controller) {
             is_send(&controller.failed());

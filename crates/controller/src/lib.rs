@@ -1,5 +1,5 @@
-//! The controllers of a cluster: Raft, the store on top of it, the leader's control loop and liveness watch, the cluster's
-//! identities, and the REST interface.
+//! The cluster's controllers: Raft, the store on top of it, the leader's control loop and liveness monitor, identities,
+//! and the REST API.
 
 pub mod control;
 pub mod controller;

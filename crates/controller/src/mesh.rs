@@ -1,5 +1,6 @@
-//! Connections to other hosts: HTTP/2 over mutual TLS. The name in the certificate identifies a host, whatever its address. Each
-//! host has two connections, one for requests and one for long streams (logs, images), so Raft never waits for these.
+//! Connections to other hosts: HTTP/2 over mutual TLS. The name in the certificate identifies a host, regardless of its
+//! address. Each host gets two connections, one for requests and one for long streams (logs, images), so streams never
+//! delay Raft.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -15,69 +16,38 @@ use stack_model::NodeId;
 
 use crate::identity::{Credentials, CredentialsError};
 
-/// The silence after which a host is taken for gone by a call: an election waits for it.
+/// The keepalive timeout for the request connection. It is short because elections depend on it.
 const CALL_SILENCE: Duration = Duration::from_secs(2);
-/// The same for a stream. A host that writes an image may be busy for seconds, and an image is not sent twice for that.
+/// The keepalive timeout for the stream connection. A host that is writing an image can be busy for seconds, which must
+/// not abort the transfer.
 const STREAM_SILENCE: Duration = Duration::from_secs(10);
 
 /// Why a call to another host failed.
 #[derive(Debug, thiserror::Error)]
 pub enum MeshError {
-    /// It did not answer in time. Whether it did what was asked is not known.
-    #[error("{node} at {address} did not answer within {} ms", timeout.as_millis())]
-    Timeout {
-        /// Id of the node.
-        node: NodeId,
-        /// Its address.
-        address: SocketAddr,
-        /// How long it had.
-        timeout: Duration,
-    },
-    /// No connection, so nothing was done.
+    /// The call timed out. It may or may not have taken effect.
+    #[error("{node} at {address} did not respond within {} ms", timeout.as_millis())]
+    Timeout { node: NodeId, address: SocketAddr, timeout: Duration },
+    /// The connection failed, so the call had no effect.
     #[error("cannot connect to {node} at {address}: {reason}")]
-    Connect {
-        /// Id of the node.
-        node: NodeId,
-        /// Its address.
-        address: SocketAddr,
-        /// The reason, for people.
-        reason: String,
-    },
-    /// The connection broke. Whether it did what was asked is not known.
-    #[error("the connection to {node} at {address} broke: {reason}")]
-    Broken {
-        /// Id of the node.
-        node: NodeId,
-        /// Its address.
-        address: SocketAddr,
-        /// The reason, for people.
-        reason: String,
-    },
-    /// It answered, and refused.
-    #[error("{node} at {address} refused")]
+    Connect { node: NodeId, address: SocketAddr, reason: String },
+    /// The connection was lost. The call may or may not have taken effect.
+    #[error("the connection to {node} at {address} was lost: {reason}")]
+    Broken { node: NodeId, address: SocketAddr, reason: String },
+    /// The host returned an error.
+    #[error("{node} at {address} rejected the request")]
     Refused {
-        /// Id of the node.
         node: NodeId,
-        /// Its address.
         address: SocketAddr,
-        /// The cause.
         #[source]
         source: Box<ErrorBody>,
     },
-    /// Its answer cannot be understood.
-    #[error("the answer of {node} at {address} cannot be understood: {reason}")]
-    Answer {
-        /// Id of the node.
-        node: NodeId,
-        /// Its address.
-        address: SocketAddr,
-        /// The reason, for people.
-        reason: String,
-    },
+    #[error("the response from {node} at {address} is invalid: {reason}")]
+    Answer { node: NodeId, address: SocketAddr, reason: String },
 }
 
 impl MeshError {
-    /// Whether the other host said something.
+    /// Whether the other host responded.
     #[must_use]
     pub const fn is_answer(&self) -> bool {
         match self {
@@ -87,7 +57,7 @@ impl MeshError {
     }
 }
 
-/// Where names lead: filled in by each call, so that an address that changes is followed.
+/// Maps server names to addresses. Each call updates it, so address changes take effect.
 #[derive(Debug, Default)]
 struct Addresses(RwLock<HashMap<String, SocketAddr>>);
 
@@ -100,13 +70,13 @@ impl Resolve for Resolver {
         Box::pin(async move {
             match found {
                 Some(address) => Ok(Box::new(std::iter::once(address)) as Box<dyn Iterator<Item = SocketAddr> + Send>),
-                None => Err("the name is of no host of the cluster".into()),
+                None => Err("the name does not belong to a host of the cluster".into()),
             }
         })
     }
 }
 
-/// The way to the other hosts. Cheap to clone.
+/// The client for calls to other hosts. Cheap to clone.
 #[derive(Clone)]
 pub struct Mesh {
     calls: reqwest::Client,
@@ -121,10 +91,7 @@ impl fmt::Debug for Mesh {
 }
 
 impl Mesh {
-    /// Speaks with this identity.
-    ///
-    /// # Errors
-    /// When TLS refuses it.
+    /// Creates a client that authenticates with these credentials.
     pub fn new(credentials: &Credentials) -> Result<Self, CredentialsError> {
         let addresses = Arc::new(Addresses::default());
         let connections = |silence: Duration| -> Result<reqwest::Client, CredentialsError> {
@@ -149,10 +116,7 @@ impl Mesh {
         Ok(Self { calls, streams, addresses })
     }
 
-    /// Starts a call. The answer may be of any status, and is to be read at once.
-    ///
-    /// # Errors
-    /// See [`MeshError`].
+    /// Sends a request. The response may have any status, and should be read promptly.
     pub async fn send(
         &self,
         target: (NodeId, SocketAddr),
@@ -166,10 +130,7 @@ impl Mesh {
         request.timeout(timeout).send().await.map_err(|error| failure(target.0, target.1, Some(timeout), &error))
     }
 
-    /// Starts a call whose body or answer is a stream of any length, which may stand still.
-    ///
-    /// # Errors
-    /// See [`MeshError`].
+    /// Sends a request whose body or response is an unbounded stream that may stall.
     pub async fn stream(
         &self,
         target: (NodeId, SocketAddr),
@@ -197,10 +158,7 @@ impl Mesh {
         connections.request(method, format!("https://{name}:{}{path_and_query}", address.port()))
     }
 
-    /// Posts bytes and answers the body of a success.
-    ///
-    /// # Errors
-    /// See [`MeshError`].
+    /// Posts bytes and returns the body of a successful response.
     pub async fn post(
         &self,
         target: (NodeId, SocketAddr),
@@ -223,7 +181,7 @@ impl Mesh {
     }
 }
 
-/// Headers that carry a request's id on.
+/// Headers that propagate a request id.
 #[must_use]
 pub fn with_request_id(id: &str) -> http::HeaderMap {
     let mut headers = http::HeaderMap::new();

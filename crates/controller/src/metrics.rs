@@ -50,9 +50,9 @@ pub struct Metrics {
     pub(crate) plan_seconds: Histogram,
     /// Changes that plans committed.
     pub(crate) changes: Counter,
-    /// Reports taken from nodes.
+    /// Reports received from nodes.
     pub(crate) reports: Counter,
-    /// Heartbeats taken from nodes.
+    /// Heartbeats received from nodes.
     pub(crate) heartbeats: Counter,
 }
 
@@ -77,10 +77,10 @@ impl Default for Metrics {
             heartbeats: Counter::default(),
         };
         let registry = &mut metrics.registry;
-        registry.register("raft_term", "The present term", metrics.term.clone());
-        registry.register("raft_last_log_index", "The last entry of the log", metrics.last_log.clone());
-        registry.register("raft_applied_index", "The last entry that was applied", metrics.applied.clone());
-        registry.register("raft_leader", "1 where this controller leads and hears a majority", metrics.leads.clone());
+        registry.register("raft_term", "The current Raft term", metrics.term.clone());
+        registry.register("raft_last_log_index", "The index of the last log entry", metrics.last_log.clone());
+        registry.register("raft_applied_index", "The index of the last applied entry", metrics.applied.clone());
+        registry.register("raft_leader", "1 if this controller is the leader and has quorum", metrics.leads.clone());
         registry.register("state_revision", "The revision of the state", metrics.revision.clone());
         registry.register("tasks", "Tasks in the state", metrics.tasks.clone());
         registry.register("nodes", "Nodes by readiness", metrics.nodes.clone());
@@ -89,26 +89,23 @@ impl Default for Metrics {
             "Time taken by one run of the planner",
             metrics.plan_seconds.clone(),
         );
-        let help = "The time of the last complete backup of a volume; 0 without one";
+        let help = "The time of a volume's last complete backup; 0 if there is none";
         registry.register("backup_last_success_timestamp_seconds", help, metrics.backup_success.clone());
         let help = "1 if the last backup of a volume failed, or the next one is overdue or impossible";
         registry.register("backup_problem", help, metrics.backup_problem.clone());
-        let help = "The standby copy of a volume has every write before this time; 0 without a copy";
+        let help = "The time before which a volume's standby copy has every write; 0 if there is no copy";
         registry.register("standby_last_success_timestamp_seconds", help, metrics.standby_taken.clone());
         let help = "1 if the standby copy of a volume cannot be updated, or is overdue";
         registry.register("standby_problem", help, metrics.standby_problem.clone());
         registry.register("plan_changes", "Changes that plans committed", metrics.changes.clone());
-        registry.register("reports", "Reports taken from nodes", metrics.reports.clone());
-        registry.register("heartbeats", "Heartbeats taken from nodes", metrics.heartbeats.clone());
+        registry.register("reports", "Reports received from nodes", metrics.reports.clone());
+        registry.register("heartbeats", "Heartbeats received from nodes", metrics.heartbeats.clone());
         metrics
     }
 }
 
 impl Metrics {
-    /// All of them as text.
-    ///
-    /// # Errors
-    /// When they cannot be written.
+    /// Renders all metrics as text.
     pub fn render(&self, store: &Store) -> Result<String, std::fmt::Error> {
         let raft = store.raft_metrics();
         self.term.set(raft.current_term);
@@ -124,7 +121,7 @@ impl Metrics {
             self.nodes.get_or_create(&ReadinessLabel { readiness }).set(count);
         };
         let all = state.nodes.len() as u64;
-        // Without a majority nobody says who is heard: what was so before says nothing of now.
+        // Without quorum, readiness is not updated, so the recorded values are stale.
         let (ready, down, unknown) = if is_in_touch { (ready, all - ready, 0) } else { (0, 0, all) };
         set("ready", ready);
         set("down", down);

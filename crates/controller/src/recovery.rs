@@ -1,5 +1,4 @@
-//! Recovery after the loss of a majority of controllers, and restores of backups: one host goes on with the whole state in a new Raft
-//! group.
+//! Recovery from quorum loss, and restores of backups: one host continues with the whole state in a new Raft group.
 
 use std::net::SocketAddr;
 use std::path::Path;
@@ -21,7 +20,7 @@ use crate::raft::types::{Member, RaftId};
 use crate::store::{self, Store, stopped};
 use crate::tuning::Tuning;
 
-/// Why a controller cannot go on alone.
+/// Why a controller cannot continue alone.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoverError {
     /// The host is a worker.
@@ -30,18 +29,13 @@ pub enum RecoverError {
     /// The controller never received the state.
     #[error("this controller has not received the state of the cluster: recover on another one, or restore a backup")]
     Empty,
-    /// Its data.
     #[error("cannot read or write the state of this controller")]
     State(#[from] SalvageError),
-    /// Its identity.
     #[error("cannot write the identity of this host")]
     Credentials(#[from] CredentialsError),
 }
 
-/// Lets a stopped controller go on as the only one. The identity is written last: until then the controller is as it was.
-///
-/// # Errors
-/// See [`RecoverError`].
+/// Makes a stopped controller the only one. The identity is written last, so the controller is unchanged until then.
 pub async fn go_on_alone(
     state_directory: &Path,
     identity: &NodeIdentity,
@@ -59,29 +53,25 @@ pub async fn go_on_alone(
     let renewed = NodeIdentity { raft_id: Some(raft_id), controllers: vec![address], ..identity.clone() };
     renewed.save(state_directory)?;
     if let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, former)) {
-        tracing::warn!(%error, "the former raft log is still there");
+        tracing::warn!(%error, "could not remove the previous raft log");
     }
     Ok(renewed)
 }
 
-/// Why a backup cannot be made.
+/// Why a backup cannot be created.
 #[derive(Debug, thiserror::Error)]
 pub enum DocumentError {
-    /// A new controller.
+    /// The controller is new and has no state yet.
     #[error("this controller has not yet received the cluster's state")]
     NoState,
-    /// The state.
-    #[error("the state cannot be written")]
+    #[error("the state cannot be serialized")]
     Encoding(#[from] serde_json::Error),
-    /// Work of this program was cut short.
-    #[error("the work was interrupted")]
+    /// The background task was interrupted.
+    #[error("the backup was interrupted")]
     Interrupted,
 }
 
-/// The state of now, with its description.
-///
-/// # Errors
-/// See [`DocumentError`].
+/// A backup of the current state, with its metadata.
 pub async fn document(store: &Store) -> Result<ClusterBackup, DocumentError> {
     let state = store.state();
     let cluster_id = state.identity.as_ref().ok_or(DocumentError::NoState)?.cluster_id.clone();
@@ -96,22 +86,17 @@ pub async fn document(store: &Store) -> Result<ClusterBackup, DocumentError> {
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     /// A later release wrote it.
-    #[error("the backup has format {format} of stackd {release}; this release reads up to format {FORMAT}")]
+    #[error("the backup has format {format} from stackd {release}; this release reads up to format {FORMAT}")]
     Newer {
-        /// The format of the backup.
         format: u32,
         /// The release that wrote it.
         release: String,
     },
-    /// It is no state.
-    #[error("the state in the backup is damaged")]
+    #[error("the state in the backup is corrupt")]
     Damaged(#[from] serde_json::Error),
 }
 
-/// The state of a backup.
-///
-/// # Errors
-/// See [`BackupError`].
+/// Parses the state in a backup.
 pub fn state_of(backup: &ClusterBackup) -> Result<State, BackupError> {
     if backup.format > FORMAT {
         return Err(BackupError::Newer { format: backup.format, release: backup.release.clone() });
@@ -119,11 +104,8 @@ pub fn state_of(backup: &ClusterBackup) -> Result<State, BackupError> {
     Ok(serde_json::from_str(backup.state.get())?)
 }
 
-/// Makes this host the only controller of the cluster of a backup. The identity is written last: a host that ends before that is in
-/// no cluster.
-///
-/// # Errors
-/// See [`BootstrapError`].
+/// Restores a backup with this host as the only controller. The identity is written last, so a host that crashes
+/// earlier is not in a cluster.
 pub async fn restore(
     state_directory: &Path,
     mut state: State,
@@ -142,11 +124,11 @@ pub async fn restore(
     add_first(state_directory, identity, host, tuning, None).await
 }
 
-/// Makes a host a member again whose cluster was recovered or restored without it. It stays the same node, with its tasks and volumes.
-/// A former controller begins without a state. `None`: the token is of another cluster.
+/// Rejoins a host whose cluster was recovered or restored without it. It remains the same node, with its tasks and
+/// volumes; a previous controller starts without a state. Returns `None` if the token is for another cluster.
 ///
 /// # Errors
-/// See [`JoinClusterError`]. The host is as it was then.
+/// On failure the host is unchanged.
 pub async fn join_again(
     state_directory: &Path,
     former: &NodeIdentity,
@@ -165,15 +147,12 @@ pub async fn join_again(
     if let Some(raft_id) = former.raft_id.filter(|raft_id| identity.raft_id != Some(*raft_id))
         && let Err(error) = std::fs::remove_dir_all(store::directory_of(state_directory, raft_id))
     {
-        tracing::warn!(%error, "the former raft log is still there");
+        tracing::warn!(%error, "could not remove the previous raft log");
     }
     Ok(Some(identity))
 }
 
-/// Removes all that makes a host a member. Its identity goes first: the rest is of no use without it.
-///
-/// # Errors
-/// When a file cannot be removed.
+/// Removes all of a host's membership data. The identity is removed first, because the rest is useless without it.
 pub fn forget_membership(state_directory: &Path) -> std::io::Result<()> {
     let gone = |result: std::io::Result<()>| match result {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),

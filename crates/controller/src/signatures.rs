@@ -9,10 +9,11 @@ use x509_parser::prelude::FromDer as _;
 use x509_parser::public_key::PublicKey;
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// Why a text is no usable public key.
+/// An invalid or unsupported public key.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "it is no public key in PEM form (ECDSA on P-256 or P-384, Ed25519, RSA), as `cosign generate-key-pair` writes to cosign.pub"
+    "it is not a PEM public key (ECDSA on P-256 or P-384, Ed25519, RSA), such as `cosign generate-key-pair` writes \
+     to cosign.pub"
 )]
 pub struct KeyError;
 
@@ -23,10 +24,10 @@ pub struct VerifyingKey {
 }
 
 impl VerifyingKey {
-    /// Reads a key in PEM form.
+    /// Parses a PEM public key.
     ///
     /// # Errors
-    /// When it is none, or of another algorithm.
+    /// Fails if it is invalid or uses an unsupported algorithm.
     pub fn read(pem: &str) -> Result<Self, KeyError> {
         let pem = Pem::iter_from_buffer(pem.as_bytes()).next().and_then(Result::ok).ok_or(KeyError)?;
         let (_, info) = SubjectPublicKeyInfo::from_der(&pem.contents).map_err(|_| KeyError)?;
@@ -42,7 +43,7 @@ impl VerifyingKey {
         Ok(Self { algorithm, bytes })
     }
 
-    /// Whether one of these signatures is of an image and by this key.
+    /// Whether one of the signatures covers this image and was made with this key.
     #[must_use]
     pub fn signed(&self, image: &Digest, signatures: &[Signature]) -> bool {
         signatures.iter().filter(|signature| signature.image == *image).any(|signature| {

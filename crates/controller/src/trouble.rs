@@ -2,11 +2,11 @@
 
 use std::time::{Duration, Instant};
 
-/// What passes sooner is not told.
+/// Shorter outages are not logged.
 const WORTH_TELLING: Duration = Duration::from_secs(1);
 const AGAIN: Duration = Duration::from_secs(60);
 
-/// Something that works, or has not worked for a while.
+/// Tracks whether an operation is failing, and for how long.
 #[derive(Debug, Default)]
 pub struct Trouble(Option<Lasting>);
 
@@ -17,29 +17,27 @@ struct Lasting {
     failures: u64,
 }
 
-/// What to tell now.
+/// What to log now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Telling {
-    /// It has not worked for a moment.
+    /// The operation has started failing.
     Begins,
-    /// It still does not.
+    /// It is still failing.
     Lasts {
-        /// For so long.
+        /// The duration so far.
         span: Duration,
-        /// So often.
         failures: u64,
     },
-    /// It works again.
+    /// It has recovered.
     Ends {
-        /// After so long.
+        /// The duration of the outage.
         span: Duration,
-        /// So often it had failed.
         failures: u64,
     },
 }
 
 impl Trouble {
-    /// It did not work.
+    /// Records a failure.
     pub fn failed(&mut self, now: Instant) -> Option<Telling> {
         let lasting = self.0.get_or_insert(Lasting { since: now, told: None, failures: 0 });
         lasting.failures += 1;
@@ -55,7 +53,7 @@ impl Trouble {
         Some(telling)
     }
 
-    /// It worked.
+    /// Records a success.
     pub fn worked(&mut self, now: Instant) -> Option<Telling> {
         let Lasting { since, told, failures } = self.0.take()?;
         told.map(|_told| Telling::Ends { span: now.saturating_duration_since(since), failures })
@@ -67,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ten_failures_a_second_are_a_line_a_minute() {
+    fn ten_failures_per_second_log_one_line_per_minute() {
         let start = Instant::now();
         let at = |milliseconds| start + Duration::from_millis(milliseconds);
         let mut trouble = Trouble::default();
@@ -81,7 +79,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_at_once_is_not_told() {
+    fn a_brief_outage_is_not_logged() {
         let start = Instant::now();
         let mut trouble = Trouble::default();
         assert_eq!(trouble.failed(start), None);

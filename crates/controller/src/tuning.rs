@@ -5,40 +5,42 @@ use std::time::Duration;
 /// Intervals and limits of a controller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tuning {
-    /// The leader tells the other controllers this often that it is there.
+    /// The leader's heartbeat interval.
     pub heartbeat: Duration,
-    /// A controller that hears of no leader for `election_max` and then a random time from here ...
+    /// The lower bound of the random election timeout. A controller starts an election after `election_max` plus that
+    /// timeout without hearing from a leader.
     pub election_min: Duration,
-    /// ... to here asks to be elected. With the defaults a killed leader is replaced 0.55 to 0.7 s after its last word.
+    /// The upper bound of the random election timeout. With the defaults, a killed leader is replaced 0.55 to 0.7 s
+    /// after its last message.
     pub election_max: Duration,
-    /// A snapshot is made after so many entries.
+    /// The number of entries between snapshots.
     pub snapshot_after: u64,
-    /// A log of more bytes than this is cut: a snapshot is made, and what it covers is removed.
+    /// The log size in bytes above which a snapshot is taken and the log is compacted.
     pub log_bytes: u64,
-    /// The log's size is looked at this often.
+    /// The interval for checking the log size.
     pub log_look: Duration,
-    /// The number of entries before a snapshot that are kept for controllers that lag.
+    /// The number of entries kept before a snapshot, for lagging controllers.
     pub keep_log: u64,
-    /// Sending a snapshot to another controller may take this long.
+    /// The timeout for sending a snapshot to another controller.
     pub snapshot_timeout: Duration,
-    /// Agents send a heartbeat this often.
+    /// The agents' heartbeat interval.
     pub node_heartbeat: Duration,
     /// A node that is silent for this long is down.
     pub node_timeout: Duration,
     /// A new leader declares no node down before this time has passed.
     pub leader_grace: Duration,
-    /// Reports of nodes are gathered for this long before they are proposed as one.
+    /// How long node reports are batched before they are proposed.
     pub report_delay: Duration,
     /// How long a node's certificate is valid; it is renewed between 50 and 80 % of that.
     pub certificate_life: Duration,
-    /// The number of hosts that keep each image of the cluster.
+    /// The number of hosts that store each cluster image.
     pub image_copies: usize,
-    /// A proposal or a read waits at most this long for a leader.
+    /// How long a proposal or read waits for a leader.
     pub patience: Duration,
 }
 
 impl Tuning {
-    /// The same for controllers that are farther apart: everything that Raft waits for takes so many times as long.
+    /// Scales all Raft timeouts by `factor`, for controllers with higher latency.
     #[must_use]
     pub fn at_distance(self, factor: u32) -> Self {
         Self {

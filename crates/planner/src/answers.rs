@@ -1,5 +1,5 @@
-//! Pure. Answers to recent proposals. After a loss of the leader a controller proposes again, although the first proposal may be
-//! in the log. The second one then has no effect and gets the same answer.
+//! Pure. Deduplicates proposals. After a leader change a controller retries its proposal, although the first attempt
+//! may be in the log. The duplicate then has no effect and gets the same result.
 
 use imbl::{OrdMap, Vector};
 use serde::{Deserialize, Serialize};
@@ -8,12 +8,12 @@ use stack_model::{Milliseconds, ProposalId, Timestamp};
 use crate::apply::Applied;
 use crate::rejected::Rejected;
 
-/// Longer than any controller goes on proposing one thing.
+/// Longer than any controller keeps retrying a proposal.
 const KEPT_FOR: Milliseconds = Milliseconds::from_seconds(60);
-/// More are not kept, however young: they are in every snapshot.
+/// The maximum number of results kept regardless of age, because they are part of every snapshot.
 const MOST: usize = 10_000;
 
-/// The answers to the last proposals, the oldest first.
+/// The results of recent proposals, oldest first.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "Vector<Answer>", into = "Vector<Answer>")]
 pub(crate) struct Answers {
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn answers_are_kept_for_a_minute_and_never_more_than_the_limit() {
+    fn results_are_kept_for_a_minute_up_to_the_limit() {
         let id = |number: usize| ProposalId::from_bits(number as u128);
         let mut answers = Answers::default();
         for number in 0..MOST + 5 {

@@ -1,4 +1,4 @@
-//! Pure. The state machine. A log entry changes the state, or is refused and changes only the clock.
+//! Pure. The state machine. A log entry either changes the state, or is rejected and only advances the clock.
 
 mod adoption;
 mod announcements;
@@ -24,48 +24,48 @@ pub(crate) use stacks::{can_roll_back, go_round_together};
 pub use tasks::is_news;
 use tasks::{Loads, commit, lose, take_report};
 
-/// When an entry came to be, and which it is.
+/// The metadata of a log entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// The log's index.
+    /// The log index.
     pub revision: u64,
-    /// By the proposer's clock; `apply` never lets the state's time go back.
+    /// From the proposer's clock. `apply` never lets the state's time go backwards.
     pub time: Timestamp,
-    /// The user's request that caused it; what the cluster decides by itself has none.
+    /// The user request that caused it; `None` for the cluster's own decisions.
     pub request: Option<RequestId>,
-    /// Names a proposal that may be in the log twice: the second one gets the answer of the first.
+    /// The deduplication id. If a proposal is in the log twice, the second gets the result of the first.
     pub proposal: Option<ProposalId>,
-    /// For a deploy: the place of the stack's files.
+    /// For a deploy, the location of the stack's files.
     pub origin: Option<Origin>,
-    /// Who asked for it: the operator's name, or `local`.
+    /// The requester: the operator's name, or `local`.
     pub by: Option<String>,
 }
 
 impl Entry {
-    /// An entry that no user asked for.
+    /// An entry that is not tied to a user request.
     #[must_use]
     pub const fn new(revision: u64, time: Timestamp) -> Self {
         Self { revision, time, request: None, proposal: None, origin: None, by: None }
     }
 }
 
-/// What an entry did.
+/// The result of an applied entry.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Applied {
-    /// Of this entry; for a stack that was already as asked, the revision that made it so.
+    /// This entry's revision or, if the stack was already up to date, the revision that last changed it.
     pub revision: u64,
     /// Whether it changed anything.
     pub changed: bool,
-    /// For a commit: how many of its changes no longer fitted and were left out.
+    /// For a commit, the number of changes that no longer applied and were skipped.
     #[serde(default)]
     pub skipped: u32,
 }
 
-/// Applies one entry. Deterministic: the same entries in the same order give the same state. A proposal that is in the log a
-/// second time changes nothing more and gets its first answer again.
+/// Applies one entry. Deterministic: the same entries in the same order give the same state. A duplicate proposal
+/// changes nothing and returns its first result.
 ///
 /// # Errors
-/// The entry is refused and nothing but `revision` and `time` has changed.
+/// If the entry is rejected, only `revision` and `time` change.
 pub fn apply(state: &mut State, entry: Entry, command: Command) -> Result<Applied, Rejected> {
     state.revision = entry.revision;
     state.time = state.time.max(entry.time);
@@ -190,7 +190,7 @@ fn carry_out(state: &mut State, entry: Entry, command: Command) -> Result<Applie
             Ok(if any { changed(state) } else { unchanged(state) })
         }
         Command::AcknowledgeNetworks { node, revision } => {
-            // A host cannot have applied what is still to come.
+            // A host cannot have applied a future revision.
             let revision = revision.min(state.revision);
             let node = state.nodes.get_mut(&node).ok_or(Rejected::UnknownNode { node })?;
             let is_news = node.networks_applied < revision;
@@ -321,7 +321,7 @@ fn deploy(
     Ok(Applied { changed: applied.changed || released, ..applied })
 }
 
-/// The data of a lost host no longer counts: a task there does not go on with it when the host comes back.
+/// Marks tasks that use a discarded volume as lost, so they do not resume with it when their host returns.
 fn lose_tasks_with(state: &mut State, volume: &str) {
     let tasks: Vec<TaskId> = volumes::tasks(state, volume).map(|task| task.id).collect();
     tasks.into_iter().for_each(|task| lose(state, task));

@@ -8,23 +8,23 @@ use stack_model::{AssignedTask, Assignment, Contents, DesiredState, NodeId, regi
 use crate::state::State;
 use crate::{inventory, networks};
 
-/// All that `node` shall do. A node that is not a member gets an empty assignment of generation 0.
+/// The complete desired state of `node`. A non-member gets an empty assignment with generation 0.
 #[must_use]
 pub fn assignment(state: &State, node: NodeId) -> Assignment {
     let mut tasks = BTreeMap::new();
     let mut registry_credentials = BTreeMap::new();
     let mut contents = Contents::new();
     for task in state.tasks_on(node) {
-        // The specification of a newer task comes from its host, which must not choose the credentials that it gets.
+        // A `newer` task's spec comes from its host, which must not be able to choose the credentials that it receives.
         for image in task.spec.container.images().filter(|_| !task.newer) {
             let registry = registry_of(&image.reference);
             if let Some(credential) = state.registry_credential(&image.reference) {
                 registry_credentials.insert(registry.to_owned(), credential.clone());
             }
         }
-        // A draining task goes on until it is released.
+        // A draining task keeps running until it is released.
         let desired = if task.draining.is_some() { DesiredState::Running } else { task.desired };
-        // What a task is told depends on what its host is told of it alone: nothing here changes without a new generation.
+        // The contents depend only on the task's assigned state, so they never change without a new generation.
         for file in task.spec.files.iter().filter(|_| desired == DesiredState::Running) {
             if let Some(content) = state.contents.get(&file.content) {
                 contents.insert(file.content.clone(), content.clone());

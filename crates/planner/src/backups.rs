@@ -1,4 +1,4 @@
-//! Pure. The volumes with a backup schedule, and whether their backups are made.
+//! Pure. Volumes with a backup schedule, and whether their backups are up to date.
 
 use stack_model::schedule::Schedule;
 use stack_model::spec::{BackupSpec, MountSource, ServiceSpec, StackSpec};
@@ -13,17 +13,15 @@ const GRACE: Milliseconds = Milliseconds::from_seconds(3600);
 /// A volume with a schedule.
 #[derive(Debug, Clone, Copy)]
 pub struct Scheduled<'a> {
-    /// Its full name.
     pub name: &'a str,
-    /// Its record.
     pub home: &'a VolumeHome,
-    /// The stack that has the schedule.
+    /// The stack that defines the schedule.
     pub stack: &'a Stack,
     /// The schedule and the target.
     pub spec: &'a BackupSpec,
 }
 
-/// The stack that backs a volume up, also if no task has created the volume yet.
+/// The stack that schedules a volume's backups, even if no task has created the volume yet.
 #[must_use]
 pub fn schedule_of<'a>(state: &'a State, name: &'a str) -> Option<(&'a Stack, &'a BackupSpec)> {
     volumes::services(state, name).find_map(|(key, service, slot)| {
@@ -42,7 +40,7 @@ pub fn scheduled(state: &State) -> impl Iterator<Item = Scheduled<'_>> {
     })
 }
 
-/// The key for the bucket. `new`: the contents of a deploy that is not in the state yet.
+/// The bucket credentials. `new` holds the contents of a deploy that is not in the state yet.
 #[must_use]
 pub fn credentials(state: &State, stack: &StackSpec, spec: &BackupSpec, new: &Contents) -> Option<Content> {
     let name = spec.credentials.as_ref()?;
@@ -53,7 +51,7 @@ pub fn credentials(state: &State, stack: &StackSpec, spec: &BackupSpec, new: &Co
 }
 
 impl Scheduled<'_> {
-    /// The scheduled time that has long passed without a result.
+    /// The scheduled time of an overdue backup, if any.
     #[must_use]
     pub fn overdue(&self, now: Timestamp) -> Option<Timestamp> {
         let schedule: Schedule = self.spec.schedule.parse().ok()?;
@@ -61,7 +59,7 @@ impl Scheduled<'_> {
         schedule.next(last).filter(|due| *due + GRACE <= now)
     }
 
-    /// The task on a node that runs the commands of the backup.
+    /// The task on a node that runs the backup hooks.
     #[must_use]
     pub fn hook_task(&self, state: &State, node: NodeId) -> Option<TaskId> {
         let is_named = |service: &str| self.spec.service.as_ref().is_none_or(|named| named == service);
@@ -79,7 +77,7 @@ pub fn impossible(state: &State) -> impl Iterator<Item = (String, &'static str)>
                 |source: &MountSource| matches!(source, MountSource::Volume { name: Some(name), .. } if name == key);
             let mounts_it = |service: &&ServiceSpec| service.container.mounts.iter().any(|mount| is_it(&mount.source));
             let reason = if volume.driver_options.contains_key("device") {
-                "its data is on other storage"
+                "its data is on external storage"
             } else if spec.services.values().filter(mounts_it).all(|service| service.mode.slots().is_none()) {
                 "no replicated service of its stack mounts it"
             } else {

@@ -18,7 +18,7 @@ use crate::moves::VolumeChange;
 use crate::state::{Unplaced, Update};
 use crate::trust::TrustRule;
 
-/// A text that `Debug` does not print.
+/// A string that is redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Secret(pub String);
@@ -29,24 +29,24 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Who the cluster is, and what lets others in. Written when the cluster is made and when a token is rotated.
+/// The cluster's id, CA and join tokens. Written when the cluster is created and when a token is rotated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ClusterIdentity {
-    /// 25 characters, as ids are printed.
+    /// 25 characters, in the usual id format.
     pub cluster_id: String,
-    /// The certificate of the cluster's own authority, PEM.
+    /// The cluster's CA certificate, PEM.
     pub ca_certificate: String,
-    /// Its private key, PEM (PKCS #8).
+    /// The CA's private key, PEM (PKCS #8).
     pub ca_key: Secret,
-    /// Lets a host join as a worker.
+    /// The join token for workers.
     pub worker_token: Secret,
-    /// Lets a host join as a controller.
+    /// The join token for controllers.
     pub controller_token: Secret,
-    /// Networks are encrypted that do not say otherwise.
+    /// Whether networks are encrypted by default.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub encrypts_networks: bool,
-    /// For overlay networks; `None`: the built-in pools, with subnets that grow with the cluster.
+    /// The pools for overlay networks. `None` uses the built-in pools, with subnets that grow with the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub address_pools: Option<AddressPools>,
 }
@@ -56,277 +56,199 @@ pub struct ClusterIdentity {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
     /// The first entry of a new cluster.
-    Initialize {
-        /// Who it is.
-        identity: ClusterIdentity,
-    },
-    /// One token is replaced; hosts that joined with the old one stay.
-    RotateToken {
-        /// Its role.
-        role: NodeRole,
-        /// The new one.
-        token: Secret,
-    },
-    /// A stack is deployed: made, or replaced as a whole.
+    Initialize { identity: ClusterIdentity },
+    /// Replaces a join token. Hosts that joined with the old one remain members.
+    RotateToken { role: NodeRole, token: Secret },
+    /// Deploys a stack, creating it or replacing it entirely.
     PutStack {
-        /// Every image has its digest.
+        /// Every image must have a digest.
         spec: Box<StackSpec>,
-        /// `Some(0)`: must not exist. `Some(n)`: must be at revision n. `None`: whatever is there.
+        /// `Some(0)`: the stack must not exist. `Some(n)`: it must be at revision n. `None`: no precondition.
         expected_revision: Option<u64>,
-        /// What its secrets and configs hold, where that is not here already.
+        /// The contents of its secrets and configs that are not already stored.
         #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
         contents: Contents,
     },
-    /// One service of a stack is made, changed or removed. The others stay as they run, also if they are stopped or rolled back.
+    /// Creates, changes or removes one service of a stack. The others are untouched, even if they are stopped or rolled
+    /// back.
     EditStack {
-        /// The whole stack afterwards. Every image has its digest.
+        /// The whole stack after the edit. Every image must have a digest.
         spec: Box<StackSpec>,
-        /// The revision of the stack that `spec` is based on; 0: it must not exist.
+        /// The stack revision that `spec` is based on; 0 means that it must not exist.
         expected_revision: u64,
-        /// The service. `None`: only parts change that no service uses.
+        /// The edited service, or `None` if only unused resources change.
         service: Option<ServiceName>,
-        /// Its tasks are replaced even if they stay the same.
+        /// Replace its tasks even if they are unchanged.
         force: bool,
     },
-    /// A stack ends, with all that it has but its volumes.
-    RemoveStack {
-        /// Name of the stack.
-        stack: StackName,
-    },
-    /// A replicated service gets another number of tasks, until the next deploy of its file.
-    Scale {
-        /// Which, and how many.
-        replicas: BTreeMap<ServiceKey, u32>,
-    },
-    /// The tasks of services are replaced by ones that run the same, as an update replaces them.
+    /// Removes a stack and everything in it except its volumes.
+    RemoveStack { stack: StackName },
+    /// Sets the replica counts of services until their next deploy.
+    Scale { replicas: BTreeMap<ServiceKey, u32> },
+    /// Replaces the tasks of services with identical ones, as a rolling update.
     Restart {
-        /// The services.
         services: BTreeSet<ServiceKey>,
-        /// Only those that have had no new version since this revision.
+        /// Restrict to services that have had no new version since this revision.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         before: Option<u64>,
     },
-    /// Services are stopped: they have no tasks until they are started, and keep everything else. Or they are started.
-    SetStopped {
-        /// The services.
-        services: BTreeSet<ServiceKey>,
-        /// Whether they are stopped from now on.
-        stopped: bool,
-    },
-    /// A host joins, or joins again with the same id.
+    /// Stops or starts services. A stopped service has no tasks but keeps everything else.
+    SetStopped { services: BTreeSet<ServiceKey>, stopped: bool },
+    /// Adds a host, or rejoins one with the same id.
     AddNode {
-        /// Drawn by the host.
+        /// Generated by the host.
         id: NodeId,
-        /// A member keeps its role.
+        /// An existing member keeps its role.
         role: NodeRole,
-        /// Where its `stackd` listens.
+        /// The address that its `stackd` listens on.
         address: SocketAddr,
-        /// What it says of itself.
         description: NodeDescription,
-        /// For a controller: who it is to Raft.
+        /// The Raft id, for a controller.
         raft_id: Option<u64>,
     },
-    /// A host that joined says what it is now.
+    /// Updates a member's address and description.
     DescribeNode {
-        /// Id of the node.
         id: NodeId,
-        /// Where its `stackd` listens now.
+        /// The address that its `stackd` now listens on.
         address: SocketAddr,
-        /// What it says of itself.
         description: NodeDescription,
     },
-    /// The user changes a node.
+    /// Applies a user's changes to a node.
     UpdateNode {
-        /// Id of the node.
         id: NodeId,
-        /// `None`: as it is.
+        /// `None` leaves it unchanged.
         availability: Option<Availability>,
-        /// `Some`: set; `None`: removed.
+        /// `Some` sets a label, `None` removes it.
         labels: BTreeMap<String, Option<String>>,
-        /// The stamp that the change is based on. `None`: any.
+        /// The stamp that the change is based on. `None` skips the check.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         expected_revision: Option<u64>,
     },
-    /// A worker becomes a controller, or a controller a worker.
+    /// Promotes a worker or demotes a controller.
     SetRole {
-        /// Id of the node.
         id: NodeId,
-        /// Its new id in Raft. `None`: it becomes a worker.
+        /// Its new Raft id. `None` makes it a worker.
         raft_id: Option<u64>,
     },
-    /// The leader's liveness watch saw nodes come or go.
+    /// Records nodes that the leader's liveness monitor saw go up or down.
     SetReadiness {
         /// Only those that changed.
         nodes: BTreeMap<NodeId, Readiness>,
     },
-    /// A node leaves the cluster for good.
+    /// Removes a node permanently.
     RemoveNode {
-        /// Id of the node.
         id: NodeId,
-        /// Even though it is up.
+        /// Remove it even if it is up.
         force: bool,
     },
-    /// What nodes saw.
-    Report {
-        /// Each names its node.
-        reports: Vec<Report>,
-    },
+    /// Records status reports from nodes.
+    Report { reports: Vec<Report> },
     /// The first report of a host after a restore or recovery.
     Reconcile {
-        /// What it runs and has.
+        /// Its tasks, networks and volumes.
         host: Box<HostState>,
     },
-    /// Everything that its networks' documents said as of a revision is in force on a node.
-    AcknowledgeNetworks {
-        /// Who says it.
-        node: NodeId,
-        /// As of which revision.
-        revision: u64,
-    },
-    /// A controller has written a scheduled backup of the cluster, or could not.
+    /// Records that a node has applied its network documents up to a revision.
+    AcknowledgeNetworks { node: NodeId, revision: u64 },
+    /// Records the result of a controller's scheduled cluster backup.
     NoteClusterBackup {
         /// The controller.
         node: NodeId,
-        /// The result.
         last: crate::moves::LastBackup,
     },
-    /// Which containers of a host that belong to no stack are on networks between hosts: all of them.
+    /// Declares the complete set of a host's standalone containers on overlay networks.
     DeclareGuests {
-        /// Whose they are.
         node: NodeId,
-        /// Which word of the host's this is.
+        /// The declaration's sequence number.
         said: Said,
         /// The containers, by network.
         guests: GuestWishes,
     },
-    /// A network is made by hand, or changed.
-    PutNetwork {
-        /// Its name.
-        name: String,
-        /// As it is to be.
-        spec: NetworkSpec,
-    },
-    /// A network that was made by hand is removed.
-    RemoveNetwork {
-        /// Its name.
-        name: String,
-    },
-    /// The data of a volume is given up: its tasks may start elsewhere, with an empty one.
+    /// Creates or changes a network outside of any stack.
+    PutNetwork { name: String, spec: NetworkSpec },
+    /// Removes a manually created network.
+    RemoveNetwork { name: String },
+    /// Discards a volume's data, so that its tasks may start elsewhere with an empty one.
     ForgetVolume {
-        /// Its full name.
+        /// The volume's full name.
         name: String,
     },
-    /// The nodes with a volume change.
+    /// Changes a volume's location record.
     ChangeVolume {
-        /// Its full name.
+        /// The volume's full name.
         name: String,
-        /// The change.
         change: VolumeChange,
     },
-    /// A manifest comes to a repository of the cluster, or gets a tag.
-    PutManifest {
-        /// The manifest.
-        new: Box<NewManifest>,
-    },
-    /// A tag, or a manifest with its tags, is removed from a repository of the cluster.
+    /// Adds a manifest to a cluster repository, or tags it.
+    PutManifest { new: Box<NewManifest> },
+    /// Removes a tag, or a manifest and its tags, from a cluster repository.
     RemoveManifest {
         /// The full name: `docker.io/team/app`.
         repository: String,
-        /// The tag or manifest.
         target: ImageTarget,
-        /// A manifest that loses its last tag goes too.
+        /// Also remove a manifest that loses its last tag.
         #[serde(default)]
         sweep: bool,
     },
-    /// Images of the cluster are removed that no service needs.
+    /// Removes cluster images that no service needs.
     PruneImages {
-        /// Only those that have not changed since.
+        /// Only images unchanged since this time.
         before: Timestamp,
-        /// Also those with a tag.
+        /// Include tagged images.
         all: bool,
     },
-    /// The leader chose hosts for copies of manifests.
+    /// Records the hosts that the leader chose to store copies of manifests.
     PlaceCopies {
-        /// All keepers of each.
+        /// The complete set of hosts for each manifest.
         copies: BTreeMap<Digest, BTreeSet<NodeId>>,
     },
-    /// A host is asked to build with images of the cluster, and may get them.
+    /// Grants a host temporary access to cluster images for a build.
     LendImages {
-        /// The host.
         node: NodeId,
         /// The manifests or indexes.
         images: BTreeSet<Digest>,
-        /// The end of the permission.
+        /// When the access expires.
         until: Timestamp,
     },
-    /// A host says which copies it has: all of them.
+    /// Reports the complete set of image copies on a host.
     ReportCopies {
-        /// The host.
         node: NodeId,
-        /// The manifests whose content is whole.
+        /// The manifests whose content is complete.
         present: BTreeSet<Digest>,
     },
-    /// A login of the registry is made (`Some`) or removed (`None`).
-    SetRegistryToken {
-        /// Its name.
-        name: String,
-        /// The login.
-        token: Option<RegistryToken>,
-    },
-    /// A rule for signed images is made (`Some`) or removed (`None`).
-    SetTrust {
-        /// Its name.
-        name: String,
-        /// The rule.
-        rule: Option<TrustRule>,
-    },
-    /// A secret or config is made by hand. One that is there is not changed: its name stands for what it holds.
-    CreateFile {
-        /// Its kind.
-        kind: FileKind,
-        /// Its name.
-        name: String,
-        /// Its labels.
-        labels: BTreeMap<String, String>,
-        /// Names what it holds.
-        id: ContentId,
-        /// What it holds.
-        content: Content,
-    },
-    /// A secret or config that was made by hand gets other labels.
+    /// Creates (`Some`) or removes (`None`) a registry token.
+    SetRegistryToken { name: String, token: Option<RegistryToken> },
+    /// Creates (`Some`) or removes (`None`) a signature rule.
+    SetTrust { name: String, rule: Option<TrustRule> },
+    /// Creates a secret or config outside of any stack. Existing ones are immutable, so a name always refers to the
+    /// same content.
+    CreateFile { kind: FileKind, name: String, labels: BTreeMap<String, String>, id: ContentId, content: Content },
+    /// Replaces the labels of a manually created secret or config.
     LabelFile {
-        /// Its kind.
         kind: FileKind,
-        /// Its name.
         name: String,
-        /// All labels.
+        /// The complete new set of labels.
         labels: BTreeMap<String, String>,
         /// The stamp that the change is based on.
         expected_revision: u64,
     },
-    /// A secret or config that was made by hand is removed.
-    RemoveFile {
-        /// Its kind.
-        kind: FileKind,
-        /// Its name.
-        name: String,
-    },
-    /// What the leader decided.
+    /// Removes a manually created secret or config.
+    RemoveFile { kind: FileKind, name: String },
+    /// Commits the leader's plan.
     Commit {
-        /// Checked again, change by change.
+        /// Each change is validated again when it is applied.
         plan: Plan,
     },
-    /// A registry's credential is set (`Some`) or removed (`None`).
+    /// Sets (`Some`) or removes (`None`) a registry credential.
     SetRegistryCredential {
-        /// The registry's host and port, `docker.io` for Docker's own.
+        /// The registry's host and port; `docker.io` for Docker Hub.
         registry: String,
-        /// What its pulls present.
         credential: Option<RegistryCredential>,
     },
 }
 
 impl Command {
-    /// The name of the variant, for logs and metrics. Never anything of its content.
+    /// The variant's name, for logs and metrics. Never includes its content.
     #[must_use]
     pub const fn kind(&self) -> &'static str {
         match self {
@@ -370,31 +292,28 @@ impl Command {
     }
 }
 
-/// What the leader decided from one snapshot.
+/// The leader's decisions for one state snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// In order.
+    /// Applied in order.
     pub changes: Vec<Change>,
-    /// When to look again though nothing has changed.
+    /// When to plan again even if nothing changes.
     pub wake_at: Option<Timestamp>,
 }
 
-/// A task to be made.
+/// A task to create.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewTask {
-    /// Drawn by the leader.
+    /// Generated by the leader.
     pub id: TaskId,
-    /// Whose replica.
     pub service: ServiceKey,
-    /// The slot.
     pub slot: Slot,
-    /// Id of the node.
     pub node: NodeId,
-    /// Of the service when the plan was made; a task of another version is not made.
+    /// The service version at planning time. The task is not created if it has changed.
     pub version: u64,
-    /// It is prepared and not started: the task before it in its slot ends first.
+    /// Prepare the task but do not start it until its predecessor in the slot has stopped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub held: bool,
 }
@@ -403,84 +322,48 @@ pub struct NewTask {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Change {
-    /// A task is made.
-    StartTask {
-        /// The start.
-        start: NewTask,
-    },
-    /// A task is asked to end.
-    StopTask {
-        /// Id of the task.
-        stop: TaskId,
-    },
-    /// A held task is started: the one before it in its slot has ended.
-    LaunchTask {
-        /// Id of the task.
-        launch: TaskId,
-    },
-    /// A draining task may end: no host sends it anything new, or waiting was long enough.
-    ReleaseTask {
-        /// Id of the task.
-        task: TaskId,
-    },
-    /// A task whose node is lost is given up, and another takes its slot.
+    /// Creates a task.
+    StartTask { start: NewTask },
+    /// Stops a task.
+    StopTask { stop: TaskId },
+    /// Starts a held task whose predecessor has stopped.
+    LaunchTask { launch: TaskId },
+    /// Lets a draining task stop, because no host sends it new connections or the wait timed out.
+    ReleaseTask { task: TaskId },
+    /// Marks a task on a lost node as lost and creates another in its slot.
     ReplaceLostTask {
-        /// Given up.
+        /// The lost task.
         stop: TaskId,
-        /// In its place.
+        /// Its replacement.
         start: NewTask,
     },
-    /// An ended task is forgotten, with what its node kept of it.
-    ForgetTask {
-        /// Id of the task.
-        task: TaskId,
-    },
-    /// What a service needs is there: its tasks may be started.
-    OpenGate {
-        /// Of which service.
-        service: ServiceKey,
-        /// Of which version.
-        version: u64,
-    },
-    /// A rollout moves on, ends (`None`) or ends badly.
-    SetUpdate {
-        /// Of which service.
-        service: ServiceKey,
-        /// Of which version.
-        version: u64,
-        /// How it stands now.
-        update: Option<Update>,
-    },
-    /// A failed rollout returns to the previous spec.
+    /// Deletes a finished task, along with its remains on the node.
+    ForgetTask { task: TaskId },
+    /// Lets a service start tasks now that its dependencies are met.
+    OpenGate { service: ServiceKey, version: u64 },
+    /// Sets a rollout's state. `None` marks it as completed.
+    SetUpdate { service: ServiceKey, version: u64, update: Option<Update> },
+    /// Rolls a failed update back to the previous spec.
     RollBack {
-        /// Of which service.
         service: ServiceKey,
-        /// Of which version.
         version: u64,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// Which slots no node can take has changed.
+    /// Updates a service's unschedulable slots.
     SetUnplaced {
-        /// Of which service.
         service: ServiceKey,
-        /// `None`: all are placed.
+        /// `None` if all slots are scheduled.
         unplaced: Option<Unplaced>,
     },
-    /// A service without tasks that left its stack file vanishes.
-    ForgetService {
-        /// The service.
-        service: ServiceKey,
-    },
-    /// The hosts that have not reported since a restore count as lost.
+    /// Deletes a service that was removed from its stack file and has no tasks left.
+    ForgetService { service: ServiceKey },
+    /// Treats hosts that have not reported since a restore as lost.
     StopWaitingForHosts {
-        /// The end of the wait.
+        /// The deadline that expired.
         #[serde(rename = "stop_waiting_at")]
         until: Timestamp,
     },
-    /// A removed stack without services vanishes.
-    ForgetStack {
-        /// Name of the stack.
-        stack: StackName,
-    },
+    /// Deletes a removed stack that has no services left.
+    ForgetStack { stack: StackName },
 }

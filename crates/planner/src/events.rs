@@ -1,5 +1,5 @@
-//! Pure. The differences between two states, as events. Equal parts of the states are not read, so the cost depends on the number
-//! of differences.
+//! Pure. Derives events from the differences between two states. Shared subtrees are skipped, so the cost depends on
+//! the number of differences.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +11,7 @@ use stack_model::{Availability, Node, NodeRole, Readiness, ServiceKey, Task};
 
 use crate::state::{Service, Stack, State, StoredFile, UpdateState};
 
-/// What happened between two states, in the order of causes: wishes, then decisions, then tasks.
+/// The events between two states, in causal order: user requests, then decisions, then tasks.
 #[must_use]
 pub fn between(before: &State, after: &State) -> Vec<Event> {
     let mut kinds = Vec::new();
@@ -40,7 +40,7 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
         match item {
             DiffItem::Add(_, new) => kinds.push(task(after, new)),
             DiffItem::Update { old: (_, old), new: (_, new) } if has_moved_on(old, new) => kinds.push(task(after, new)),
-            // The end of a task was told. That it is forgotten is no event.
+            // The task's end was already reported; deleting it is not an event.
             DiffItem::Update { .. } | DiffItem::Remove(..) => {}
         }
     }
@@ -61,7 +61,8 @@ pub fn between(before: &State, after: &State) -> Vec<Event> {
     kinds.into_iter().map(|kind| Event { revision: after.revision, time: after.time, kind }).collect()
 }
 
-/// The services whose specification, status, addresses or tasks may differ between two states. `None`: any of them.
+/// The services whose specification, status, addresses or tasks may differ between two states. `None` means that any
+/// may.
 #[must_use]
 pub fn touched_services(before: &State, after: &State) -> Option<BTreeSet<ServiceKey>> {
     for item in before.nodes.diff(&after.nodes) {
@@ -81,7 +82,7 @@ pub fn touched_services(before: &State, after: &State) -> Option<BTreeSet<Servic
     let tasks =
         changed_keys(&before.tasks, &after.tasks).filter_map(|id| after.tasks.get(id).or_else(|| before.tasks.get(id)));
     touched.extend(tasks.map(|task| task.service.clone()));
-    // Without a record, a service has the times of its stack.
+    // A service without a record uses its stack's timestamps.
     let stacks: BTreeSet<_> = changed_keys(&before.stacks, &after.stacks).collect();
     let unrecorded =
         after.services.iter().filter(|(key, service)| service.record.is_none() && stacks.contains(&key.stack));
@@ -96,7 +97,7 @@ fn changed_keys<'a, Key: Ord + Clone, Value: PartialEq + Clone>(
     changes(before, after, |_, _| Some(Action::Updated)).map(|(key, _)| key)
 }
 
-/// The keys of two maps that differ. `change` judges a value that both have.
+/// The keys that differ between two maps. `change` classifies a key that is in both.
 fn changes<'a, Key: Ord + Clone, Value: PartialEq + Clone>(
     before: &'a OrdMap<Key, Value>,
     after: &'a OrdMap<Key, Value>,
@@ -149,7 +150,7 @@ fn update(key: &ServiceKey, old: &Service, new: &Service) -> Option<EventKind> {
     Some(EventKind::Update { service: key.clone(), state, reason })
 }
 
-/// Messages alone are no news: an agent tells each pause before the next attempt.
+/// Whether a task changed enough for an event. Message changes do not count, because agents report every retry delay.
 fn has_moved_on(old: &Task, new: &Task) -> bool {
     (old.status.phase, old.status.ready, old.status.restarts)
         != (new.status.phase, new.status.ready, new.status.restarts)

@@ -16,10 +16,9 @@ use crate::history;
 use crate::rejected::Rejected;
 use crate::state::{State, StoredFile};
 
-/// Both kinds.
 const KINDS: [FileKind; 2] = [FileKind::Secret, FileKind::Config];
 
-/// Fills in what external files hold, and checks that what the others hold is known.
+/// Resolves the content of external files, and checks that the content of all others is available.
 pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents) -> Result<(), Rejected> {
     let stack = spec.name.clone();
     for kind in KINDS {
@@ -39,7 +38,7 @@ pub(crate) fn settle(state: &State, spec: &mut StackSpec, contents: &Contents) -
     Ok(())
 }
 
-/// What the tasks of a service find in their containers.
+/// The secrets and configs mounted in a service's tasks.
 pub(crate) fn of_task(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Result<Vec<TaskFile>, Rejected> {
     let mut files = Vec::new();
     for kind in KINDS {
@@ -58,14 +57,14 @@ pub(crate) fn of_task(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec
     Ok(files)
 }
 
-/// Keeps what a deploy brought along; [`sweep`] drops what the spec does not name.
+/// Stores the contents sent with a deploy; [`sweep`] drops those that the spec does not reference.
 pub(crate) fn keep(state: &mut State, contents: Contents) {
     for (id, content) in contents {
         state.contents.insert(id, content);
     }
 }
 
-/// Drops what nothing names any more.
+/// Deletes unreferenced contents.
 pub(crate) fn sweep(state: &mut State) {
     if state.contents.is_empty() {
         return;
@@ -125,8 +124,8 @@ pub(crate) fn label(
     Ok(())
 }
 
-/// `docker stack deploy` makes the files of a stack by hand. Those that the stack now brings itself replace them, unless another
-/// stack uses them.
+/// `docker stack deploy` creates a stack's files separately. Replace them with those that the stack now defines, unless
+/// another stack uses them.
 pub(crate) fn adopt(state: &mut State, stack: &StackName) {
     let present = state.stacks.get(stack).filter(|_| state.controllers_know(EDITS));
     let Some(spec) = present.map(|present| present.spec.clone()) else { return };
@@ -153,7 +152,7 @@ pub(crate) fn remove(state: &mut State, kind: FileKind, name: &str) -> Result<()
     Ok(())
 }
 
-/// The stacks that use a file that was made by hand.
+/// The stacks that use a manually created secret or config.
 pub fn users<'a>(state: &'a State, kind: FileKind, name: &str) -> impl Iterator<Item = &'a StackName> {
     state.stacks.iter().filter_map(move |(stack, present)| {
         let mut files = present.spec.files(kind).iter();

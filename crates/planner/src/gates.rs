@@ -7,7 +7,7 @@ use stack_model::{Phase, Readiness, ServiceKey, ServiceName, Slot, Task};
 use crate::rollout::{is_current, wanted_slots};
 use crate::state::{Service, State, UpdateState};
 
-/// Why no task of the service may be started yet; `None`: what it needs is there.
+/// Why the service cannot start tasks yet, or `None` if its dependencies are met.
 pub(crate) fn unmet(state: &State, key: &ServiceKey, service: &Service) -> Option<String> {
     service.spec.depends_on.iter().find_map(|(name, dependency)| unmet_dependency(state, key, name, *dependency))
 }
@@ -16,10 +16,10 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
     let other = ServiceKey { stack: key.stack.clone(), service: name.clone() };
     let waiting = |for_what: &str| Some(format!("waiting for `{name}` {for_what}"));
     let Some(service) = state.services.get(&other).filter(|service| !service.removing) else {
-        return if dependency.optional { None } else { waiting("to be there") };
+        return if dependency.optional { None } else { waiting("to be deployed") };
     };
     if service.stopped {
-        return if dependency.optional { None } else { waiting("to be started again") };
+        return if dependency.optional { None } else { waiting("to be restarted") };
     }
     let slots = wanted_slots(state, &other, service).into_iter().filter(|slot| !is_away(state, *slot));
     let reached = |slot: Slot| {
@@ -38,12 +38,12 @@ fn unmet_dependency(state: &State, key: &ServiceKey, name: &ServiceName, depende
     let for_what = match dependency.condition {
         DependencyCondition::Started => "to be started",
         DependencyCondition::Healthy => "to be ready",
-        DependencyCondition::Completed => "to end with exit code 0",
+        DependencyCondition::Completed => "to exit with code 0",
     };
-    if failed { waiting(&format!("{for_what}, and it has failed")) } else { waiting(for_what) }
+    if failed { waiting(&format!("{for_what}, but it has failed")) } else { waiting(for_what) }
 }
 
-/// A node that is down is not waited for: a global service has its task there when the node is back.
+/// Whether a global slot's node is down. It is not waited for, because its task starts when the node returns.
 fn is_away(state: &State, slot: Slot) -> bool {
     let Slot::Node(node) = slot else { return false };
     state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down)
@@ -61,7 +61,7 @@ fn has_reached(state: &State, task: &Task, condition: DependencyCondition) -> bo
     }
 }
 
-/// The last task of the slot has ended in failure, and nothing is on its way there.
+/// Whether the slot's last task failed and no replacement is pending.
 fn has_failed(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> bool {
     let tasks = state.tasks_of(key).filter(|task| task.slot == slot && is_current(service, task));
     let last = tasks.max_by_key(|task| (task.revision, task.id));

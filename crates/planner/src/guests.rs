@@ -1,7 +1,8 @@
-//! Pure. Guests: containers outside of stacks on attachable networks.
+//! Pure. Standalone containers on attachable networks.
 //!
-//! A host declares all its guests at once, repeatedly. The leader assigns addresses to new ones and releases those of missing
-//! ones. So a failure of a host or daemon leaves nothing behind, and lost, repeated or late messages do no harm.
+//! A host periodically declares its full set of standalone containers. The leader allocates addresses for new ones and
+//! releases those of missing ones. A host or daemon failure therefore leaks nothing, and lost, duplicated or late
+//! messages are harmless.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -15,41 +16,40 @@ use crate::networks::{Network, settle_hosts, sweep};
 use crate::rejected::Rejected;
 use crate::state::State;
 
-/// A container on a network.
+/// A standalone container on a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guest {
-    /// Where it runs.
     pub node: NodeId,
-    /// The number of its addresses.
+    /// The offset of its addresses in the subnets.
     pub number: u32,
-    /// What it is called there.
+    /// Its DNS names on the network.
     pub names: Vec<String>,
 }
 
-/// The last that a host said: an older word of the same life is not listened to.
+/// The position of a host's latest declaration. Older declarations from the same incarnation are ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Said {
-    /// Drawn by each start of its daemon.
+    /// The daemon's incarnation, generated at each start.
     pub life: u64,
-    /// Grows with each word of that life.
+    /// Increases with each declaration of that incarnation.
     pub sequence: u64,
 }
 
-/// Why a container cannot be on a network; `None`: it can be.
+/// Why a container cannot join a network, or `None` if it can.
 fn refusal(state: &State, node: NodeId, name: &str, container: &str, wish: &Wish) -> Option<String> {
     let Some(network) = state.networks.get(name) else { return Some(format!("network {name} not found")) };
     if !network.spec.attachable {
-        // Docker's words.
+        // Matches Docker's error text.
         return Some(format!(
             "Could not attach to network {name}: rpc error: code = PermissionDenied desc = network {name} not manually attachable"
         ));
     }
     if network.guests.get(container).is_some_and(|guest| guest.node != node) {
-        return Some(format!("a container {container} of another host is on network {name}"));
+        return Some(format!("a container {container} on another host is already attached to network {name}"));
     }
     let unable = state.nodes.get(&node).filter(|_| encryption::is_encrypted(network)).and_then(encryption::unable);
     if let Some(reason) = unable {
-        return Some(format!("network {name} is encrypted, and this host cannot be on it: {reason}"));
+        return Some(format!("network {name} is encrypted, and this host cannot join it: {reason}"));
     }
     let wanted = match wanted_number(network, wish) {
         Ok(wanted) => wanted,
@@ -72,7 +72,7 @@ fn refusal(state: &State, node: NodeId, name: &str, container: &str, wish: &Wish
     None
 }
 
-/// The number of the addresses that were asked for: both families have the same.
+/// The offset of the requested addresses, which must be the same in both families.
 fn wanted_number(network: &Network, wish: &Wish) -> Result<Option<u32>, IpAddr> {
     let mut found = None;
     for address in [wish.address.map(IpAddr::V4), wish.address6.map(IpAddr::V6)].into_iter().flatten() {
@@ -85,7 +85,7 @@ fn wanted_number(network: &Network, wish: &Wish) -> Result<Option<u32>, IpAddr> 
     Ok(found)
 }
 
-/// What a host hears of each container that it named.
+/// The response for each container that a host declared.
 #[must_use]
 pub fn guest_answers(
     state: &State,
@@ -98,8 +98,8 @@ pub fn guest_answers(
         match (network, guest) {
             (Some(network), Some(guest)) => GuestAnswer::Addresses(network.addresses(guest.number)),
             _ => GuestAnswer::Refused(refusal(state, node, name, container, wish).unwrap_or_else(|| {
-                // It was refused when it was decided and would not be now: whoever asks again gets it.
-                "the network changed in this moment: try again".to_owned()
+                // It was rejected when applied but would be accepted now, so a retry will succeed.
+                "the network changed concurrently: try again".to_owned()
             })),
         }
     };
@@ -110,7 +110,8 @@ pub fn guest_answers(
     wishes.iter().map(of).collect()
 }
 
-/// Whether the state is what a host says, as far as it can be. The leader asks before it writes a word into the log.
+/// Whether the state already matches a host's declaration as far as possible. The leader checks this before writing it
+/// to the log.
 #[must_use]
 pub fn are_as_declared(state: &State, node: NodeId, wishes: &GuestWishes) -> bool {
     let mut left = wishes.values().map(BTreeMap::len).sum::<usize>();
@@ -132,7 +133,7 @@ pub fn are_as_declared(state: &State, node: NodeId, wishes: &GuestWishes) -> boo
     left == 0 || possible.count() == 0
 }
 
-/// Makes the guests of a host what it says they are. What cannot be is left out: [`guest_answers`] says why.
+/// Applies a host's declaration. Invalid requests are skipped; [`guest_answers`] reports why.
 pub(crate) fn declare(state: &mut State, node: NodeId, said: Said, wishes: &GuestWishes) -> Result<bool, Rejected> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejected::UnknownNode { node });
@@ -154,7 +155,7 @@ pub(crate) fn declare(state: &mut State, node: NodeId, said: Said, wishes: &Gues
     Ok(true)
 }
 
-/// Puts one container onto a network, or lets it be known by other names there.
+/// Attaches one container to a network, or updates its names there.
 fn join(state: &mut State, node: NodeId, name: &str, container: &str, wish: &Wish) -> bool {
     let present = state.networks.get(name).and_then(|network| network.guests.get(container)).cloned();
     match present {
@@ -181,7 +182,7 @@ fn join(state: &mut State, node: NodeId, name: &str, container: &str, wish: &Wis
     true
 }
 
-/// Takes those containers of a host off the networks that shall not stay.
+/// Detaches a host's containers for which `stays` is false.
 fn release(state: &mut State, node: NodeId, stays: impl Fn(&str, &str) -> bool) -> bool {
     let names: Vec<String> = state.networks.keys().cloned().collect();
     let mut any = false;
@@ -207,7 +208,7 @@ fn release(state: &mut State, node: NodeId, stays: impl Fn(&str, &str) -> bool) 
     any
 }
 
-/// A host left the cluster, with its containers.
+/// Detaches all containers of a host that left the cluster.
 pub(crate) fn forget_node(state: &mut State, node: NodeId) {
     state.said.remove(&node);
     release(state, node, |_, _| false);

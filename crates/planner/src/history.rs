@@ -1,5 +1,6 @@
-//! Pure. The last versions of each stack, and what changed between them. The contents of their secrets and configs stay as long as
-//! a version names them. No version is kept while a controller of an earlier release is there: it would not do the same.
+//! Pure. The recent versions of each stack, and what changed between them. Secret and config contents are kept as long
+//! as a version references them. No history is kept while an older controller is a member, because it would not keep
+//! the same.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,33 +15,31 @@ use crate::apply::Entry;
 use crate::limits::written_size;
 use crate::state::{Stack, State};
 
-/// The number of versions that are kept besides the present one.
+/// The number of versions kept in addition to the current one.
 const MOST_VERSIONS: usize = 10;
-/// The most that these take together, in bytes, with the contents that only they name.
+/// The maximum total size of those versions in bytes, including contents that only they reference.
 const MOST_BYTES: u64 = 4 << 20;
 
 /// One version of a stack.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Version {
-    /// The revision that made it.
+    /// The revision that created it.
     pub revision: u64,
-    /// When that was.
     pub time: Timestamp,
-    /// The operator's name; `local` for the local socket. `None`: not known.
+    /// The operator's name, `local` for the local socket, or `None` if unknown.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub by: Option<String>,
-    /// The user's request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
-    /// Only numbers of replicas changed, and not by a deploy.
+    /// Only replica counts changed, and not through a deploy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub scaled: bool,
-    /// `None`: it is the stack's present specification.
+    /// `None` for the stack's current specification.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub spec: Option<Arc<StackSpec>>,
 }
 
-/// Notes that a stack has another specification. `before`: the stack as it was, if there was one.
+/// Records a new version of a stack. `before` is the previous stack, if it existed.
 pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, entry: &Entry, scaled: bool) {
     if !state.controllers_know(RUNS_JOBS) {
         return;
@@ -49,7 +48,7 @@ pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, 
     let (revision, time) = (state.revision, state.time);
     let version = Version { revision, time, by: entry.by.clone(), request: entry.request.clone(), scaled, spec: None };
     if scaled && versions.last().is_some_and(|last| last.scaled) {
-        // One that was scaled several times is one version.
+        // Consecutive scale operations collapse into one version.
         versions.pop();
     } else if let Some(before) = before {
         let unknown = || Version { revision: before.revision, time: before.updated_at, ..Version::default() };
@@ -64,7 +63,7 @@ pub(crate) fn note(state: &mut State, name: &StackName, before: Option<&Stack>, 
     trim(state, name);
 }
 
-/// Drops the oldest versions of a stack that are too many or too large.
+/// Drops a stack's oldest versions until it is within the count and size limits.
 fn trim(state: &mut State, name: &StackName) {
     let Some(stack) = state.stacks.get(name) else { return };
     let former = stack.versions.len().saturating_sub(1);
@@ -83,19 +82,19 @@ fn trim(state: &mut State, name: &StackName) {
     }
 }
 
-/// The contents of secrets and configs that a specification names.
+/// The secret and config contents that a specification references.
 pub(crate) fn contents(spec: &StackSpec) -> impl Iterator<Item = &ContentId> {
     let kinds = [FileKind::Secret, FileKind::Config];
     kinds.into_iter().flat_map(|kind| spec.files(kind).values()).filter_map(|file| file.content.as_ref())
 }
 
 impl Stack {
-    /// The specifications of the versions that are kept, the newest first.
+    /// The specifications of the previous versions, newest first.
     fn former(&self) -> impl Iterator<Item = (&Version, &Arc<StackSpec>)> {
         self.versions.iter().rev().filter_map(|version| Some((version, version.spec.as_ref()?)))
     }
 
-    /// The specification to return to, and its revision: that of a revision, or the last one.
+    /// The rollback target and its revision: the given revision, or else the previous version.
     #[must_use]
     pub fn version(&self, revision: Option<u64>) -> Option<(u64, &StackSpec)> {
         let mut former = self.former();
@@ -103,7 +102,8 @@ impl Stack {
         found.map(|(version, spec)| (version.revision, &**spec))
     }
 
-    /// The present specification with a service as it was before its last change, and the revision that the service is from.
+    /// The current specification with one service reverted to before its last change, and the revision that the service
+    /// comes from.
     #[must_use]
     pub fn with_former_service(&self, name: &ServiceName) -> Option<(u64, StackSpec)> {
         let differs =
@@ -112,8 +112,8 @@ impl Stack {
         let (version, former) = self.former().find(|(_, spec)| differs(spec))?;
         let mut spec = StackSpec::clone(&self.spec);
         spec.services.insert(name.clone(), former.services.get(name)?.clone());
-        // The service may need what left the stack since. What is there stays as it is for the other services, but for the
-        // files that this service alone reads.
+        // The service may need resources that have since left the stack. Existing ones are kept for the other services,
+        // except for files that only this service reads.
         let others = |kind: FileKind, key: &str| {
             let mut others = self.spec.services.iter().filter(|(other, _)| *other != name);
             others.any(|(_, other)| other.container.files(kind).iter().any(|reference| reference.source == key))
@@ -134,7 +134,7 @@ impl Stack {
         Some((version.revision, spec))
     }
 
-    /// What each version changed, in words. The first one that is kept has nothing to compare with.
+    /// A description of each version's changes. The oldest one has nothing to compare with.
     #[must_use]
     pub fn changes(&self) -> Vec<(&Version, Vec<String>)> {
         let mut before: Option<&StackSpec> = None;
@@ -152,7 +152,7 @@ impl Stack {
     }
 }
 
-/// Whether two versions of a stack have the same service, and it reads the same files.
+/// Whether a service and the files that it reads are identical in two versions of a stack.
 fn is_same_service(one: &StackSpec, other: &StackSpec, name: &ServiceName) -> bool {
     let files = |spec: &StackSpec| {
         let references = spec.services.get(name).into_iter().flat_map(|service| {
@@ -165,7 +165,7 @@ fn is_same_service(one: &StackSpec, other: &StackSpec, name: &ServiceName) -> bo
     one.services.get(name) == other.services.get(name) && files(one) == files(other)
 }
 
-/// What differs between two versions of a stack, in words. Values are not told: some are secret.
+/// Describes the differences between two versions of a stack. Values are omitted because some are secret.
 #[must_use]
 pub fn differences(before: &StackSpec, after: &StackSpec) -> Vec<String> {
     let mut words = Vec::new();

@@ -1,6 +1,7 @@
-//! Pure. The images that the cluster keeps itself: pushed to its registry, loaded, imported or built on a host.
+//! Pure. The images stored in the cluster itself: pushed to its registry, or loaded, imported or built on a host.
 //!
-//! Names and tags are here, content is on hosts. The leader chooses hosts for copies; each host reports the copies that it has.
+//! Names and tags are in the state; content is on hosts. The leader chooses hosts for copies, and each host reports the
+//! copies that it has.
 
 mod copies;
 
@@ -22,7 +23,7 @@ pub(crate) use copies::{forget_holders, set_keepers};
 /// All images of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Images {
-    /// The revision that last changed which host keeps what.
+    /// The revision that last changed the placement of copies.
     pub generation: u64,
     /// By full name: `docker.io/team/app`.
     #[serde(default)]
@@ -30,7 +31,7 @@ pub struct Images {
     /// The manifests of all repositories.
     #[serde(default)]
     pub manifests: OrdMap<Digest, StoredManifest>,
-    /// Logins of the registry, by name.
+    /// Registry tokens, by name.
     #[serde(default)]
     pub tokens: OrdMap<String, RegistryToken>,
     /// Rules for signed images, by name.
@@ -39,23 +40,21 @@ pub struct Images {
 }
 
 impl Images {
-    /// Whether there was never an image or login.
+    /// Whether no image or token has ever been added.
     #[must_use]
     pub fn is_untouched(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// One repository.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Repository {
-    /// The tags.
     #[serde(default)]
     pub tags: OrdMap<String, Digest>,
-    /// By tag, the identity of the build that made its image, if a host said so.
+    /// By tag, the identity of the build that produced its image, if a host reported one.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub builds: OrdMap<String, Digest>,
-    /// Its manifests, also those without a tag.
+    /// Its manifests, including untagged ones.
     #[serde(default)]
     pub manifests: OrdSet<Digest>,
 }
@@ -63,79 +62,78 @@ pub struct Repository {
 /// A manifest, and the hosts that have its content.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct StoredManifest {
-    /// What it refers to.
+    /// The blobs and manifests that it references.
     pub summary: Arc<ManifestSummary>,
-    /// When it came, or last got or lost a tag.
+    /// When it was added, or last gained or lost a tag.
     pub changed_at: Timestamp,
-    /// The hosts that shall have a copy. Written by the leader.
+    /// The hosts that should have a copy. Set by the leader.
     #[serde(default)]
     pub keepers: OrdSet<NodeId>,
-    /// The hosts that have one. Written by their agents.
+    /// The hosts that have a copy. Set by their agents.
     #[serde(default)]
     pub holders: OrdSet<NodeId>,
-    /// Hosts that build with it, and until when they may get it.
+    /// Hosts that build with it, and when their access expires.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub borrowers: OrdMap<NodeId, Timestamp>,
 }
 
-/// A login of the registry.
+/// A token for the cluster's registry.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RegistryToken {
-    /// The digest of the token, which is random.
+    /// The digest of the random token.
     pub digest: Digest,
     /// It may only pull.
     pub read_only: bool,
-    /// When it was made.
     pub created_at: Timestamp,
 }
 
-/// A manifest that comes to a repository.
+/// A manifest to add to a repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NewManifest {
     /// Its full name: `docker.io/team/app`.
     pub repository: String,
-    /// `None`: by its digest alone.
+    /// `None` adds it by digest only.
     pub tag: Option<String>,
-    /// Its digest.
     pub digest: Digest,
-    /// What it refers to.
+    /// The blobs and manifests that it references.
     pub summary: Arc<ManifestSummary>,
     /// The host that has its content.
     pub node: NodeId,
-    /// A tag that exists is not changed.
+    /// Do not overwrite an existing tag.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub only_new: bool,
-    /// The identity of the build that made it.
+    /// The identity of the build that produced it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub build: Option<Digest>,
 }
 
-/// Before the names of images that come from other registries through the cluster's own.
+/// The name prefix for images mirrored from other registries.
 const MIRRORED: &str = "mirror/";
 
-/// The full names that a repository of the registry's interface can have in the state: `team/app` is `docker.io/team/app`, and
-/// `ghcr.io/team/app` an image that was pushed under this name, or one of that registry.
+/// The full names that a registry API path can have in the state: `team/app` is `docker.io/team/app`, and
+/// `ghcr.io/team/app` is either an image pushed under that name or a mirror of that registry.
 #[must_use]
 pub fn names_of_path(path: &str) -> Vec<String> {
     let Some(name) = with_registry(path) else {
         return path.parse::<Reference>().map(|name| vec![name.name()]).unwrap_or_default();
     };
-    // Earlier releases took the first `_` for the colon of a port, wherever it was.
+    // Older releases treated the first `_` anywhere in the path as a port's colon.
     let misspelt = Some(path.replacen('_', ":", 1)).filter(|misspelt| *misspelt != name);
     let name = name.parse::<Reference>().map_or(name, |parsed| parsed.name());
     [Some(name), Some(mirrored_name(path)), misspelt].into_iter().flatten().collect()
 }
 
-/// The name that a path of the registry's interface stands for, if it begins with another registry. There `_` is the colon of a port.
+/// The image name for a registry API path that starts with another registry's host. In such paths, `_` stands for a
+/// port's colon.
 #[must_use]
 pub fn with_registry(path: &str) -> Option<String> {
     let (registry, rest) = path.split_once('/').filter(|(first, _)| first.contains('.') || *first == "localhost")?;
     Some(format!("{}/{rest}", registry.replacen('_', ":", 1)))
 }
 
-/// The rest of a name or pattern that begins with the registry of one of the cluster's hosts.
+/// Strips the registry of one of the cluster's hosts from the start of a name or pattern.
 #[must_use]
 pub fn own_path<'a>(state: &State, name: &'a str) -> Option<&'a str> {
     let (registry, path) = name.split_once('/')?;
@@ -153,26 +151,26 @@ pub fn own_path<'a>(state: &State, name: &'a str) -> Option<&'a str> {
     state.nodes.values().any(is_own).then_some(path)
 }
 
-/// Whether a repository of the state came from another registry through the cluster's own.
+/// Whether a repository is mirrored from another registry.
 #[must_use]
 pub fn is_mirrored(name: &str) -> bool {
     name.starts_with(MIRRORED)
 }
 
-/// The full name of a repository that comes from another registry.
+/// The full name of a mirrored repository.
 #[must_use]
 pub fn mirrored_name(path: &str) -> String {
     format!("{MIRRORED}{path}")
 }
 
-/// The name at the registry's interface of a repository of another registry, given by its full name: with that registry.
+/// The registry API path for another registry's repository, given its full name. The path includes that registry.
 #[must_use]
 pub fn path_of_registry(name: &str) -> String {
-    // A name of the interface has no colon.
+    // Repository paths in the registry API cannot contain a colon.
     name.replacen(':', "_", 1)
 }
 
-/// The name of a repository at the registry's interface.
+/// The registry API path of a repository.
 #[must_use]
 pub fn path_of_name(name: &str) -> String {
     if let Some(path) = name.strip_prefix(MIRRORED) {
@@ -184,13 +182,13 @@ pub fn path_of_name(name: &str) -> String {
     }
 }
 
-/// The image that a name means: `repository` in full, with a tag.
+/// The digest that a tag points to. `repository` is a full name.
 #[must_use]
 pub fn tagged<'a>(state: &'a State, repository: &str, tag: &str) -> Option<&'a Digest> {
     state.images.repositories.get(repository)?.tags.get(tag)
 }
 
-/// The manifests with a blob or document of an image: itself, or for an index those that it lists.
+/// The manifests of an image that contain a blob or document: the image itself or, for an index, its children.
 fn parts<'a>(images: &'a Images, image: &Digest, blob: &Digest) -> Vec<&'a StoredManifest> {
     let Some(whole) = images.manifests.get(image) else { return Vec::new() };
     if image == blob || whole.summary.blobs.contains_key(blob) {
@@ -203,7 +201,7 @@ fn parts<'a>(images: &'a Images, image: &Digest, blob: &Digest) -> Vec<&'a Store
         .collect()
 }
 
-/// The hosts with a blob of an image; `None` if the cluster does not keep that image, or it has no such blob.
+/// The hosts that have a blob of an image. `None` if the cluster does not store that image, or it has no such blob.
 #[must_use]
 pub fn holders(state: &State, image: &Digest, blob: &Digest) -> Option<BTreeSet<NodeId>> {
     let parts = parts(&state.images, image, blob);
@@ -211,7 +209,7 @@ pub fn holders(state: &State, image: &Digest, blob: &Digest) -> Option<BTreeSet<
     (!parts.is_empty()).then_some(all)
 }
 
-/// The manifest with a blob, and the hosts that have it. `digest` is a blob or a manifest.
+/// The manifest that contains a blob, and the hosts that have it. `digest` identifies a blob or a manifest.
 #[must_use]
 pub fn locate<'a>(state: &'a State, digest: &Digest) -> Option<(&'a Digest, u64, &'a OrdSet<NodeId>)> {
     let manifests = &state.images.manifests;
@@ -231,13 +229,13 @@ pub fn locate<'a>(state: &'a State, digest: &Digest) -> Option<(&'a Digest, u64,
     first
 }
 
-/// Whether a host is to have a copy of an image, or of a part of it.
+/// Whether a host should have a copy of an image or of part of it.
 #[must_use]
 pub fn keeps(state: &State, node: NodeId, image: &Digest) -> bool {
     state.images.manifests.get(image).is_some_and(|stored| stored.keepers.contains(&node))
 }
 
-/// Whether a host builds with an image now.
+/// Whether a host currently has build access to an image.
 #[must_use]
 pub fn borrows(state: &State, node: NodeId, image: &Digest) -> bool {
     let until = state.images.manifests.get(image).and_then(|stored| stored.borrowers.get(&node));
@@ -257,7 +255,7 @@ pub(crate) fn lend(state: &mut State, node: NodeId, images: &BTreeSet<Digest>, u
     any
 }
 
-/// A service that runs an image, or may return to it.
+/// A service that runs an image or could roll back to it.
 #[must_use]
 pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
     let is_it = |digest: Option<&Digest>| {
@@ -277,7 +275,7 @@ pub fn user(state: &State, image: &Digest) -> Option<ServiceKey> {
     })
 }
 
-/// A service with an image in the history of its stack. No registry could supply it for a rollback.
+/// A service whose stack history references an image. No registry could supply it for a rollback.
 fn former_user(state: &State, is_it: &dyn Fn(Option<&Digest>) -> bool) -> Option<ServiceKey> {
     let specs = state
         .stacks
@@ -328,7 +326,7 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
     });
     stored.changed_at = now;
     stored.holders.insert(node);
-    // The host that has it is its first keeper: nothing is lost before the leader looks at it.
+    // Make the source host the first keeper, so that the image is not lost before the leader places copies.
     if stored.keepers.is_empty() {
         stored.keepers.insert(node);
     }
@@ -341,7 +339,7 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
     if let Some(tag) = tag {
         match build {
             Some(build) => repository.builds.insert(tag.clone(), build),
-            // The same image again is still of its build.
+            // Pushing the same image again keeps its build identity.
             None if has_tag => None,
             None => repository.builds.remove(&tag),
         };
@@ -351,7 +349,7 @@ pub(crate) fn put(state: &mut State, new: NewManifest) -> Result<bool, Rejected>
     Ok(true)
 }
 
-/// A manifest loses a tag: the age of an untagged image counts from then.
+/// Resets a manifest's age when it loses a tag.
 fn touch(state: &mut State, digest: &Digest) {
     let (now, is_known) = (state.time, state.controllers_know(KEEPS_HISTORY_IMAGES));
     if is_known && let Some(stored) = state.images.manifests.get_mut(digest) {
@@ -359,7 +357,7 @@ fn touch(state: &mut State, digest: &Digest) {
     }
 }
 
-/// A manifest, those that it lists, and the signatures of these.
+/// A manifest, its children, and their signatures.
 fn family(state: &State, repository: &Repository, digest: &Digest) -> BTreeSet<Digest> {
     let summary = |digest: &Digest| state.images.manifests.get(digest).map(|stored| &stored.summary);
     let (mut family, mut new) = (BTreeSet::new(), vec![digest.clone()]);
@@ -374,8 +372,8 @@ fn family(state: &State, repository: &Repository, digest: &Digest) -> BTreeSet<D
     family
 }
 
-/// Removes a tag, or a manifest with all its tags, from a repository. With `sweep`, a manifest that loses its last tag goes too,
-/// with all that only it needs.
+/// Removes a tag, or a manifest and all its tags, from a repository. With `sweep`, a manifest that loses its last tag
+/// is also removed, with everything that only it references.
 pub(crate) fn remove(state: &mut State, name: &str, target: &ImageTarget, sweep: bool) -> Result<bool, Rejected> {
     let missing = || Rejected::UnknownImage { image: target.in_repository(name) };
     let repository = state.images.repositories.get(name).ok_or_else(missing)?;
@@ -415,7 +413,7 @@ pub(crate) fn remove(state: &mut State, name: &str, target: &ImageTarget, sweep:
     Ok(true)
 }
 
-/// Removes the manifests of a repository that no tag and none of `spared` leads to: neither by an index, nor as a signature of what stays.
+/// Removes the manifests that are unreachable from a tag or from `spared`, either through an index or as a signature.
 fn drop_unneeded(state: &mut State, name: &str, spared: &[Digest]) {
     let Images { repositories, manifests, .. } = &mut state.images;
     let Some(repository) = repositories.get_mut(name) else { return };
@@ -444,7 +442,7 @@ fn drop_unneeded(state: &mut State, name: &str, spared: &[Digest]) {
     }
 }
 
-/// Removes the entries that a condition does not hold for.
+/// Retains the entries that satisfy a condition.
 fn keep<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, condition: impl Fn(&K, &V) -> bool) {
     let gone: Vec<K> = map.iter().filter(|(key, value)| !condition(key, value)).map(|(key, _)| key.clone()).collect();
     for key in gone {
@@ -452,7 +450,7 @@ fn keep<K: Ord + Clone, V: Clone>(map: &mut OrdMap<K, V>, condition: impl Fn(&K,
     }
 }
 
-/// Forgets empty repositories, builds of removed tags, and manifests that no repository has.
+/// Deletes empty repositories, build identities of removed tags, and manifests that are in no repository.
 fn forget_unlisted(state: &mut State) {
     let images = &mut state.images;
     let outdated = |repository: &Repository| repository.builds.keys().any(|tag| !repository.tags.contains_key(tag));
@@ -472,12 +470,13 @@ fn forget_unlisted(state: &mut State) {
     }
 }
 
-/// Removes manifests without a tag that no service needs and that did not change since a time; with `all`, also those with tags.
+/// Removes untagged manifests that no service needs and that are unchanged since `before`. With `all`, also removes
+/// tagged ones.
 pub(crate) fn prune(state: &mut State, before: Timestamp, all: bool) -> bool {
     let had = state.images.clone();
     let names: Vec<String> = state.images.repositories.keys().cloned().collect();
     for name in names {
-        // Images of other registries can be fetched again.
+        // Mirrored images can be fetched again.
         if all || name.starts_with(MIRRORED) {
             let Some(repository) = state.images.repositories.get(&name) else { continue };
             let is_old =
@@ -492,12 +491,12 @@ pub(crate) fn prune(state: &mut State, before: Timestamp, all: bool) -> bool {
                 keep(&mut repository.tags, |_, digest| !gone.contains(digest));
             }
         }
-        // What is young stays: its tag may still come.
+        // Keep recent manifests, whose tag may not have been pushed yet.
         let young =
             |digest: &&Digest| state.images.manifests.get(*digest).is_some_and(|stored| stored.changed_at > before);
         let Some(repository) = state.images.repositories.get(&name) else { continue };
         let kept: Vec<Digest> = repository.manifests.iter().filter(young).cloned().collect();
-        // The parts of an index are older than the loss of its tag.
+        // The children of an index are older than the loss of its tag, so spare them explicitly.
         let spared = if state.controllers_know(KEEPS_HISTORY_IMAGES) { kept.as_slice() } else { &[] };
         drop_unneeded(state, &name, spared);
         if let Some(repository) = state.images.repositories.get_mut(&name) {
@@ -512,9 +511,7 @@ pub(crate) fn prune(state: &mut State, before: Timestamp, all: bool) -> bool {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ImageTarget {
-    /// A tag.
     Tag(String),
-    /// A digest.
     Digest(Digest),
 }
 
@@ -527,7 +524,7 @@ impl ImageTarget {
     }
 }
 
-/// A host says which of its copies are whole: all of them.
+/// Records the full set of complete copies on a host.
 pub(crate) fn report(state: &mut State, node: NodeId, present: &BTreeSet<Digest>) -> bool {
     let differs =
         |(digest, stored): &(&Digest, &StoredManifest)| stored.holders.contains(&node) != present.contains(*digest);

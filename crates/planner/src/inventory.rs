@@ -1,7 +1,7 @@
 //! Pure. The volumes that hosts report, compared with the records of [`crate::volumes`].
 //!
-//! A record says where a task must run. The inventories say what the disks have. They decide where there is no record, and after a
-//! restore, when the records may be outdated.
+//! A record determines where a task must run; inventories describe what is on the disks. Inventories decide if there is
+//! no record, and after a restore, when the records may be stale.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,9 +18,8 @@ use crate::volumes::{self, VolumeHome};
 /// A volume on the disk of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeCopy {
-    /// As reported.
     pub identity: VolumeIdentity,
-    /// Its data was given up or superseded, so it attracts no task.
+    /// Its data was discarded or superseded, so no task is scheduled for it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub outdated: bool,
 }
@@ -32,7 +31,7 @@ pub fn is_reporting(state: &State, node: NodeId) -> bool {
         && state.controllers_know(REPORTS_VOLUMES)
 }
 
-/// The generations of another cluster mean nothing here.
+/// Discards generations that come from another cluster.
 fn normalized(state: &State, identity: &VolumeIdentity) -> VolumeIdentity {
     let generation = if identity.generation > state.revision { 0 } else { identity.generation };
     VolumeIdentity { generation, id: identity.id.clone() }
@@ -48,7 +47,7 @@ pub fn expected(state: &State, name: &str, node: NodeId) -> VolumeIdentity {
     state.volumes.get(name).and_then(|home| home.identities.get(&node)).cloned().unwrap_or_default()
 }
 
-/// Whether a node should have a volume, and has reported none or another one.
+/// Whether a node should have a volume but reported none, or a different one.
 #[must_use]
 pub fn is_missing(state: &State, name: &str, node: NodeId) -> bool {
     let Some(copies) = state.inventories.get(&node) else { return false };
@@ -67,14 +66,14 @@ pub fn holders(state: &State, name: &str) -> BTreeSet<NodeId> {
         return BTreeSet::new();
     }
     let home = state.volumes.get(name);
-    // A host that left and joined again is another node with the same disk.
+    // A host that left and rejoined is a new node with the same disk.
     let least = home.map(|home| expected(state, name, home.last)).unwrap_or_default();
     let usable = || copies(state, name).filter(|(_, copy)| !copy.outdated && copy.identity.satisfies(&least));
     let newest = usable().map(|(_, copy)| copy.identity.generation).max();
     usable().filter(|(_, copy)| Some(copy.identity.generation) == newest).map(|(node, _)| node).collect()
 }
 
-/// Gives a volume without a record one, if a single node has it.
+/// Creates a record for a volume without one, if exactly one node has it.
 pub fn adopt(state: &mut State, name: &str) {
     let holders = holders(state, name);
     if let (Some(node), 1) = (holders.first(), holders.len()) {
@@ -82,7 +81,7 @@ pub fn adopt(state: &mut State, name: &str) {
     }
 }
 
-/// The state with a record for each volume of a replicated service that only a host knows of, as after a restore.
+/// The state with a record added for each replicated service's volume that only a host knows about, as after a restore.
 #[must_use]
 pub fn with_unrecorded(state: &State) -> State {
     let mut adopted = state.clone();
@@ -106,7 +105,7 @@ fn settle(state: &mut State, name: &str, node: NodeId) {
     home.identities = identity.map(|identity| (node, identity)).into_iter().collect();
 }
 
-/// A node may have reported its new copy before the record came to it.
+/// Updates a record from the inventory, because a node may report its new copy before the record points to it.
 pub(crate) fn refresh(state: &mut State, name: &str, node: NodeId) {
     let copy = state.inventories.get(&node).and_then(|copies| copies.get(name));
     let found = copy.map(|copy| copy.identity.clone()).filter(|found| found.satisfies(&expected(state, name, node)));
@@ -115,8 +114,8 @@ pub(crate) fn refresh(state: &mut State, name: &str, node: NodeId) {
     }
 }
 
-/// The record of a volume is dropped: its copies must not take its place. An exception is a volume that a user put in the
-/// place of the expected one.
+/// Marks the copies of a dropped record as outdated so that they are not adopted, except for a volume that a user put
+/// in place of the expected one.
 pub(crate) fn give_up(state: &mut State, name: &str) {
     let is_replacement = |node: NodeId| state.is_up(node) && is_missing(state, name, node);
     let nodes: Vec<NodeId> = copies(state, name).map(|(node, _)| node).filter(|node| !is_replacement(*node)).collect();
@@ -127,7 +126,8 @@ pub(crate) fn give_up(state: &mut State, name: &str) {
     }
 }
 
-/// The inventory of a report, unless the host has made it before its present assignment: a move or removal may have come between.
+/// A report's inventory, unless it predates the host's current assignment, since a move or removal may have happened in
+/// between.
 fn current<'a>(state: &State, report: &'a Report) -> Option<&'a Inventory> {
     let is_current = state.generations.get(&report.node) == Some(&report.generation);
     report.inventory.as_ref().filter(|_| is_current && is_reporting(state, report.node))
@@ -149,7 +149,7 @@ pub(crate) fn take_report(state: &mut State, report: &Report) -> Vec<String> {
     let Some(inventory) = current(state, report) else { return Vec::new() };
     let before = state.inventories.get(&report.node).cloned().unwrap_or_default();
     store(state, report.node, inventory);
-    // Without a service nothing protects a volume, and its host may have restarted before it could report the removal.
+    // A volume without a service is unprotected, and its host may have restarted before it could report the removal.
     let vanished = before.keys().filter(|name| !inventory.volumes.contains_key(*name));
     let unused = vanished.filter(|name| volumes::services(state, name).next().is_none());
     let is_recorded = |name: &&String| {
@@ -185,7 +185,8 @@ fn store(state: &mut State, node: NodeId, inventory: &Inventory) {
     }
 }
 
-/// The first inventory of a node after a restore. A record follows a newer copy. Returns the names of those that did.
+/// Handles a node's first inventory after a restore. Records move to newer copies; returns the names of those that
+/// moved.
 pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) -> Vec<String> {
     store(state, node, inventory);
     let is_newest = |(name, copy): &(&String, &VolumeCopy)| {
@@ -199,7 +200,7 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
     for name in &newest {
         let former = state.volumes.get(name).map(|home| home.last).filter(|former| is_reporting(state, *former));
         settle(state, name, node);
-        // A promotion has left data there.
+        // A promotion left superseded data there.
         let until = expected(state, name, node).generation.saturating_sub(1);
         if let Some(home) = state.volumes.get_mut(name) {
             home.superseded.extend(former.map(|former| (former, until)));
@@ -208,7 +209,7 @@ pub(crate) fn reconcile(state: &mut State, node: NodeId, inventory: &Inventory) 
     newest
 }
 
-/// The claim of a new task. `None`: it has no volume of which it is the only writer, or its node cannot check one.
+/// The claim for a new task. `None` if it is not the only writer of any volume, or its node cannot check claims.
 pub(crate) fn claim(
     state: &State,
     key: &ServiceKey,
@@ -229,7 +230,7 @@ pub(crate) fn claim(
     Some(claim)
 }
 
-/// Whether a volume of a task is on another node: by its record, or without one by a newer copy.
+/// Whether a task's volume is on another node, according to its record or else to a newer copy.
 pub(crate) fn is_misplaced(state: &State, task: &Task) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     volumes::exclusive(service, &task.spec, task.slot).any(|(volume, name)| {
@@ -250,7 +251,7 @@ pub(crate) fn confirm(state: &mut State, id: TaskId, inventory: Option<&Inventor
     let Some(mut claim) = task.claim else { return };
     claim.confirmed = true;
     for name in volumes::local_volumes(&task.spec, task.slot) {
-        // Otherwise a service that last ran on a removed node would not follow the present data.
+        // Otherwise a service that last ran on a removed node would not follow the current data.
         if let Some(home) = state.volumes.get_mut(name.as_ref()) {
             for former in home.nodes().into_iter().filter(|node| !state.nodes.contains_key(node)) {
                 home.leave(former);
@@ -275,7 +276,7 @@ pub(crate) fn confirm(state: &mut State, id: TaskId, inventory: Option<&Inventor
     }
 }
 
-/// The entries for the volumes that a service mounts, also for replicas that it no longer has.
+/// The entries for the volumes that a service mounts, including those of replicas that it no longer has.
 pub(crate) fn of_service<'a, T>(
     by_name: &'a OrdMap<String, T>,
     service: &'a Service,
@@ -284,7 +285,7 @@ pub(crate) fn of_service<'a, T>(
     volumes.flat_map(|volume| of_volume(by_name, volume))
 }
 
-/// The same for one volume of a task's specification.
+/// The entries for one volume of a task spec.
 pub(crate) fn of_volume<'a, T>(
     by_name: &'a OrdMap<String, T>,
     volume: &'a VolumeSpec,
@@ -298,8 +299,8 @@ pub(crate) fn of_volume<'a, T>(
     })
 }
 
-/// The volumes on a node that deployed services mount: by their records, or without one by its inventory. `None`: the node does not know
-/// of inventories.
+/// The volumes on a node that deployed services mount, from their records or else the node's inventory. `None` if the
+/// node does not support inventories.
 pub(crate) fn kept(state: &State, node: NodeId) -> Option<BTreeSet<String>> {
     is_reporting(state, node).then(|| {
         let mut kept = BTreeSet::new();

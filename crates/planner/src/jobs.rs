@@ -1,5 +1,5 @@
-//! Pure. The needs of a job. Each of its slots runs until a task succeeds there, once for each version of the service. The host
-//! of a failed task starts it again, as the restart policy says.
+//! Pure. Planning for jobs. Each slot runs until a task succeeds in it, once per service version. A failed task is
+//! restarted by its host according to the restart policy.
 
 use stack_model::spec::ServiceMode;
 use stack_model::{Availability, DesiredState, NodeId, Phase, Readiness, ServiceKey, Slot, Task, Timestamp};
@@ -15,12 +15,12 @@ use crate::volumes;
 /// Whether a slot of a job needs no further task of this version.
 pub(crate) fn has_succeeded(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> bool {
     state.tasks_in(key, slot).any(|task| {
-        // One that was asked to end has not done its work.
+        // A task that was stopped has not completed its work.
         task.status.phase == Phase::Complete && task.desired == DesiredState::Running && is_current(service, task)
     })
 }
 
-/// The number of slots that may run at once. `None`: all of them.
+/// The number of slots that may run concurrently. `None` means all.
 fn most_at_once(service: &Service) -> Option<usize> {
     match service.spec.mode {
         ServiceMode::ReplicatedJob { max_concurrent: most @ 1.., .. } => usize::try_from(most).ok(),
@@ -28,7 +28,7 @@ fn most_at_once(service: &Service) -> Option<usize> {
     }
 }
 
-/// Whether a slot may run beside the tasks of others.
+/// Whether a slot may run within the concurrency limit.
 pub(crate) fn has_room(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> bool {
     let Some(most) = most_at_once(service) else { return true };
     let others = state.tasks_of(key).filter(|task| task.slot != slot && schedule::occupies_slot(state, task));
@@ -38,7 +38,7 @@ pub(crate) fn has_room(state: &State, key: &ServiceKey, service: &Service, slot:
 pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, now: Timestamp) -> Needs<'a> {
     let mut needs = Needs::default();
     if service.update.is_some() {
-        // A new version replaces what runs at once.
+        // A new version replaces all running tasks at once.
         needs.update = Some(None);
     }
     let wanted = wanted_slots(state, key, service);
@@ -49,7 +49,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
         } else if !service.removing
             && (service.stopped || matches!(slot, Slot::Node(node) if state.nodes.contains_key(node)))
         {
-            // The history stays, so a node that was drained for a while does not run the job again.
+            // Keep the history, so that a temporarily drained node does not rerun the job.
             rest(service, tasks, &mut needs);
         } else {
             retire(state, tasks, &mut needs);
@@ -60,7 +60,7 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
     needs
 }
 
-/// Notes what a slot needs.
+/// Records what a slot needs.
 fn stand<'a>(
     state: &'a State,
     key: &ServiceKey,
@@ -102,7 +102,7 @@ fn stand<'a>(
         }
         return;
     }
-    // What was there ends first, and a node that is down is not waited for.
+    // Wait for the previous task to stop, and skip a node that is down.
     if is_occupied || matches!(slot, Slot::Node(node) if is_down(node)) {
         return;
     }
@@ -116,7 +116,7 @@ fn stand<'a>(
                 start(None);
             }
         }
-        // It has succeeded, or its restart policy is spent.
+        // It has succeeded, or its restart policy is exhausted.
         Some(_) => {}
         None => start(None),
     }

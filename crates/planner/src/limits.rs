@@ -1,8 +1,8 @@
-//! Pure. Size limits of commands. Controllers store the state, write snapshots and send it to hosts, so a command must not cost
-//! more than its sender paid.
+//! Pure. Size limits for commands. Controllers store the state, write snapshots and send it to hosts, so a small
+//! command must not cause a large cost.
 //!
-//! A controller checks a command before it proposes it. `apply` has no such limits, so all controllers agree about entries in the
-//! log.
+//! A controller checks a command before proposing it. `apply` has no such limits, so all controllers agree about
+//! entries in the log.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -15,23 +15,23 @@ use crate::command::Command;
 use crate::rejected::Rejected;
 use crate::state::State;
 
-/// The specs of all tasks of one stack, together: snapshots and assignments hold one for each task.
+/// The maximum total size of one stack's task specs. Snapshots and assignments hold one per task.
 const MOST_TASK_BYTES: u64 = 256 * 1024 * 1024;
-/// A label's key, and the name of a registry: as long as a host name.
+/// The maximum length of a label key or registry name, the same as for a host name.
 const LONGEST_NAME: usize = 253;
 const LONGEST_LABEL: usize = 4096;
-/// A password may be a key file.
+/// Large, because a password may be a key file.
 const LONGEST_PASSWORD: usize = 64 * 1024;
 const MOST_LABELS: usize = 256;
-/// A manifest in the state: its references, and annotations of signatures.
+/// The maximum size of a manifest summary: its references and signature annotations.
 const LARGEST_MANIFEST: u64 = 512 * 1024;
-/// What a host says of itself.
+/// The maximum size of a node description.
 const LONGEST_DESCRIPTION: u64 = 64 * 1024;
 
-/// Checks a command before it is proposed. `state`: as the controller knows it.
+/// Checks a command against the controller's current `state` before it is proposed.
 ///
 /// # Errors
-/// The limit that it breaks.
+/// Returns the limit that it exceeds.
 pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
     match command {
         Command::PutStack { spec, .. } | Command::EditStack { spec, .. } => stack(state, spec),
@@ -59,14 +59,14 @@ pub fn check(state: &State, command: &Command) -> Result<(), Rejected> {
             }
             Err(Rejected::OutOfBounds {
                 what: "a manifest's references and annotations".to_owned(),
-                limit: format!("have at most {LARGEST_MANIFEST} bytes, not {bytes}"),
+                limit: format!("must be at most {LARGEST_MANIFEST} bytes, not {bytes}"),
             })
         }
         Command::SetTrust { name, rule } => {
-            text("the name of a rule for signed images", name, LONGEST_NAME)?;
+            text("the name of a signature rule", name, LONGEST_NAME)?;
             rule.as_ref().map_or(Ok(()), |rule| size("a public key", rule.key.len(), LONGEST_PASSWORD))
         }
-        Command::SetRegistryToken { name, .. } => text("the name of a registry's token", name, LONGEST_NAME),
+        Command::SetRegistryToken { name, .. } => text("the name of a registry token", name, LONGEST_NAME),
         Command::Initialize { .. }
         | Command::RotateToken { .. }
         | Command::RemoveStack { .. }
@@ -105,7 +105,7 @@ fn stack(state: &State, spec: &StackSpec) -> Result<(), Rejected> {
 
 fn scale(state: &State, replicas: &BTreeMap<ServiceKey, u32>) -> Result<(), Rejected> {
     for (key, &replicas) in replicas {
-        // Whether there is such a service `apply` says.
+        // `apply` rejects unknown services.
         let Some(stack) = state.stacks.get(&key.stack) else { continue };
         let mut bytes = 0_u64;
         for (name, service) in &stack.spec.services {
@@ -136,9 +136,9 @@ fn together(stack: &stack_model::StackName, bytes: u64) -> Result<(), Rejected> 
         return Ok(());
     }
     Err(Rejected::OutOfBounds {
-        what: format!("stack `{stack}`: what its tasks are told"),
+        what: format!("stack `{stack}`: the total size of its task specs"),
         limit: format!(
-            "is {} MiB for all of them, and at most {} MiB: use fewer replicas, or put long values into configs or the image",
+            "is {} MiB, but the limit is {} MiB: use fewer replicas, or put long values into configs or the image",
             bytes >> 20,
             MOST_TASK_BYTES >> 20
         ),
@@ -147,7 +147,7 @@ fn together(stack: &stack_model::StackName, bytes: u64) -> Result<(), Rejected> 
 
 fn node_labels(state: &State, id: NodeId, labels: &BTreeMap<String, Option<String>>) -> Result<(), Rejected> {
     for (key, value) in labels {
-        // One that an earlier release took can be removed.
+        // Removal is always allowed, because an older release may have accepted an invalid label.
         if let Some(value) = value {
             label(key, value)?;
         }
@@ -160,16 +160,16 @@ fn count(labels: usize) -> Result<(), Rejected> {
     if labels <= MOST_LABELS {
         return Ok(());
     }
-    Err(Rejected::OutOfBounds { what: "labels".to_owned(), limit: format!("are at most {MOST_LABELS}") })
+    Err(Rejected::OutOfBounds { what: "labels".to_owned(), limit: format!("are limited to {MOST_LABELS}") })
 }
 
 fn label(key: &str, value: &str) -> Result<(), Rejected> {
     if key.is_empty() || key.chars().any(|letter| letter.is_whitespace() || letter == '=') {
-        let limit = "has at least one character, no space and no `=`".to_owned();
-        return Err(Rejected::OutOfBounds { what: "the key of a label".to_owned(), limit });
+        let limit = "must be non-empty and contain no space or `=`".to_owned();
+        return Err(Rejected::OutOfBounds { what: "a label key".to_owned(), limit });
     }
-    text("the key of a label", key, LONGEST_NAME)?;
-    text("the value of a label", value, LONGEST_LABEL)
+    text("a label key", key, LONGEST_NAME)?;
+    text("a label value", value, LONGEST_LABEL)
 }
 
 fn registry_name(registry: &str) -> Result<(), Rejected> {
@@ -178,15 +178,15 @@ fn registry_name(registry: &str) -> Result<(), Rejected> {
         return Ok(());
     }
     Err(Rejected::OutOfBounds {
-        what: "the name of a registry".to_owned(),
-        limit: "is a host, with a port where it needs one: `registry.example:5000`".to_owned(),
+        what: "a registry name".to_owned(),
+        limit: "must be a host with an optional port: `registry.example:5000`".to_owned(),
     })
 }
 
-/// Text of one line.
+/// Checks that a string is a single line within the length limit.
 fn text(what: &str, text: &str, longest: usize) -> Result<(), Rejected> {
     if text.chars().any(char::is_control) {
-        let limit = "has no line feeds and other control characters".to_owned();
+        let limit = "must not contain newlines or other control characters".to_owned();
         return Err(Rejected::OutOfBounds { what: what.to_owned(), limit });
     }
     size(what, text.len(), longest)
@@ -196,7 +196,7 @@ fn size(what: &str, size: usize, largest: usize) -> Result<(), Rejected> {
     if size <= largest {
         return Ok(());
     }
-    Err(Rejected::OutOfBounds { what: what.to_owned(), limit: format!("has at most {largest} bytes, not {size}") })
+    Err(Rejected::OutOfBounds { what: what.to_owned(), limit: format!("must be at most {largest} bytes, not {size}") })
 }
 
 fn describes(description: &NodeDescription) -> Result<(), Rejected> {
@@ -206,11 +206,11 @@ fn describes(description: &NodeDescription) -> Result<(), Rejected> {
     }
     Err(Rejected::OutOfBounds {
         what: "the description of a host (routes and `engine_labels`)".to_owned(),
-        limit: format!("has at most {LONGEST_DESCRIPTION} bytes, not {size}"),
+        limit: format!("must be at most {LONGEST_DESCRIPTION} bytes, not {size}"),
     })
 }
 
-/// How many bytes a value has in the log and in snapshots.
+/// The serialized size of a value in the log and in snapshots.
 pub(crate) fn written_size(value: &impl Serialize) -> u64 {
     struct Count(u64);
     impl io::Write for Count {
@@ -224,6 +224,6 @@ pub(crate) fn written_size(value: &impl Serialize) -> u64 {
         }
     }
     let mut count = Count(0);
-    // What cannot be written is not proposed either.
+    // A value that cannot be serialized is never proposed.
     serde_json::to_writer(&mut count, value).map_or(u64::MAX, |()| count.0)
 }

@@ -7,18 +7,18 @@ use stack_model::{ServiceKey, Task, TaskSpec};
 
 use crate::schedule::overlap;
 
-/// What a node's tasks take of it. To add a task costs the same however many there are.
+/// The resources that a node's tasks use. Adding a task takes constant time.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Load {
     pub(crate) cpu_millis: u64,
     pub(crate) memory_bytes: u64,
     tasks: u32,
     of_service: BTreeMap<ServiceKey, u32>,
-    /// The holders of each published port; tasks of one service that share it are one holder.
+    /// The holders of each published port. Tasks of one service that share a port count as one holder.
     ports: BTreeMap<(Option<u16>, Protocol), Vec<Holder>>,
 }
 
-/// Who publishes a port.
+/// The owner of a published port.
 #[derive(Debug, Clone)]
 struct Holder {
     service: ServiceKey,
@@ -51,13 +51,13 @@ impl Load {
         self.tasks
     }
 
-    /// How many tasks of the service are there, without the one that is leaving.
+    /// The number of the service's tasks on the node, excluding `leaving`.
     pub(crate) fn of_service(&self, service: &ServiceKey, leaving: Option<&Task>) -> u32 {
         self.of_service.get(service).copied().unwrap_or(0).saturating_sub(u32::from(leaving.is_some()))
     }
 
-    /// Whether a port that a task of the service would publish is taken. Tasks of one service share its ingress ports; `leaving`
-    /// gives its ports away before the new task starts.
+    /// Whether a port that a task of the service would publish is taken. Tasks of one service share its ingress ports,
+    /// and `leaving` releases its ports before the new task starts.
     pub(crate) fn has_port(&self, service: &ServiceKey, port: &PublishedPort, leaving: Option<&Task>) -> bool {
         let holders = self.ports.get(&(port.published, port.protocol));
         holders.into_iter().flatten().filter(|holder| overlap(holder.port.host_ip, port.host_ip)).any(|holder| {

@@ -1,10 +1,11 @@
-//! Pure. Moves of volumes between nodes.
+//! Pure. Volume moves between nodes.
 //!
-//! A move is part of the state. After its pre-copy, no task runs with the volume. The leader makes the steps of [`steps`] and proposes
-//! their results. Until the copy is complete, the data of the source counts. Afterwards the copy counts, and the source has an
-//! outdated one, which is removed last. So a move continues under another leader, and after the loss of any host.
+//! A move is part of the state. After its pre-copy, no task runs with the volume. The leader executes the [`steps`] and
+//! proposes their results. The source is authoritative until the copy is complete. After that the copy is
+//! authoritative, and the outdated source is removed last. A move therefore survives a leader change and the loss of
+//! any host.
 //!
-//! The volumes of one task move together: their copies count from the same command on.
+//! The volumes of one task move together: their copies become authoritative in the same command.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,18 +22,18 @@ use crate::state::{Service, State};
 use crate::volumes::{self, VolumeHome};
 use crate::{inventory, jobs, standby};
 
-/// A move that is not complete.
+/// A move in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeMove {
-    /// The node with the data.
+    /// The source node.
     pub from: NodeId,
-    /// The node that gets it.
+    /// The target node.
     pub to: NodeId,
-    /// The revision of the command from which on no task starts with the volume. The copy has it, too.
+    /// The revision from which no task starts with the volume. It is also the copy's generation.
     pub generation: u64,
-    /// The time of its begin.
+    /// The start time.
     pub since: Timestamp,
-    /// The copy is complete, and waits for the other volumes of the task.
+    /// The copy is complete and is waiting for the task's other volumes.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub copied: bool,
     /// How the data is sent.
@@ -44,12 +45,12 @@ pub struct VolumeMove {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Transfer {
-    /// One archive for each volume, after the tasks have ended. Hosts of earlier releases know nothing else.
+    /// One archive per volume, after the tasks have stopped. The only mode that older hosts support.
     #[default]
     Archive,
     /// All volumes together, while the tasks run.
     PreCopy,
-    /// The changes since the pre-copy, after the tasks have ended.
+    /// The changes since the pre-copy, after the tasks have stopped.
     Remainder,
 }
 
@@ -59,23 +60,23 @@ impl Transfer {
     }
 }
 
-/// The last move that was given up.
+/// The last abandoned move.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FailedMove {
-    /// The node that should have got the data.
+    /// The intended target node.
     pub to: NodeId,
-    /// The revision of the command that began it.
+    /// The revision of the command that started it.
     pub generation: u64,
-    /// The reason, for people.
+    /// A human-readable reason.
     pub reason: String,
 }
 
-/// The last backup by the schedule of a volume.
+/// The last scheduled backup of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LastBackup {
-    /// Its time in the schedule.
+    /// The time that it was scheduled for.
     pub due: Timestamp,
-    /// The reason, for people, if it failed.
+    /// A human-readable error, if it failed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
     /// After a failure, the time of the last backup that succeeded.
@@ -91,109 +92,85 @@ impl LastBackup {
     }
 }
 
-/// A change of the nodes with a volume, or of their data.
+/// A change to a volume's location or data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum VolumeChange {
-    /// A backup was restored on a node. Its data counts from now on.
-    Settle {
-        /// The node.
-        node: NodeId,
-    },
-    /// The data of a node was removed.
-    Remove {
-        /// The node.
-        node: NodeId,
-    },
-    /// A move begins. To the node that has the data: the present move ends.
-    Move {
-        /// The node that gets the data.
-        to: NodeId,
-    },
+    /// A backup was restored on a node, whose data is now authoritative.
+    Settle { node: NodeId },
+    /// A node's data was removed.
+    Remove { node: NodeId },
+    /// Starts a move. Moving to the source node cancels the current move.
+    Move { to: NodeId },
     /// The same as `Move`, with [`Transfer::PreCopy`].
-    MoveWithPreCopy {
-        /// The node that gets the data.
-        to: NodeId,
-    },
+    MoveWithPreCopy { to: NodeId },
     /// The pre-copy of a move is complete.
     PreCopied {
-        /// The move.
+        /// Identifies the move.
         generation: u64,
     },
-    /// The standby copy of a node takes the place of lost data.
-    Promote {
-        /// The node.
-        node: NodeId,
-    },
-    /// That node has made its copy the volumes.
+    /// Promotes a node's standby copy to replace lost data.
+    Promote { node: NodeId },
+    /// The node has turned its standby copy into the volumes.
     Promoted {
-        /// The promotion.
+        /// Identifies the promotion.
         generation: u64,
     },
     /// A node has set superseded data aside.
     SetAside {
-        /// The node.
         node: NodeId,
         /// The newest generation that was superseded there.
         generation: u64,
     },
-    /// The result of work on the standby copy has changed.
+    /// The status of the standby copy has changed.
     Standby {
-        /// The reason of a failure, for people.
+        /// A human-readable error, if any.
         problem: Option<String>,
     },
     /// The copy of a move is complete.
     Arrive {
-        /// The move.
+        /// Identifies the move.
         generation: u64,
     },
-    /// A move is given up. The source has all data.
+    /// Abandons a move. The source still has all the data.
     Abandon {
-        /// The move.
+        /// Identifies the move.
         generation: u64,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
-    /// The volume was backed up, or could not be.
+    /// Records the result of a backup.
     BackUp(LastBackup),
     /// An outdated copy was removed.
     Clean {
-        /// The node.
         node: NodeId,
         /// The newest generation that was outdated there.
         generation: u64,
     },
 }
 
-/// The next step of the leader for a volume.
+/// The leader's next step for a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum VolumeStep {
     /// Copy the data.
     Copy(VolumeMove),
-    /// Give the move up.
+    /// Abandon the move.
     Abandon {
-        /// The move.
+        /// Identifies the move.
         generation: u64,
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
     },
     /// Remove an outdated copy.
     Clean {
-        /// The node.
         node: NodeId,
         /// The newest generation that is outdated there.
         generation: u64,
     },
-    /// Make a standby copy the volumes.
-    Promote {
-        /// Its node.
-        node: NodeId,
-        /// The copy.
-        promotion: Promotion,
-    },
-    /// Give superseded data another name.
+    /// Turn a standby copy into the volumes.
+    Promote { node: NodeId, promotion: Promotion },
+    /// Rename superseded data.
     SetAside {
-        /// The node.
         node: NodeId,
         /// The newest generation that is superseded there.
         generation: u64,
@@ -207,7 +184,7 @@ pub fn steps(state: &State) -> Vec<(String, VolumeStep)> {
     let mut steps = Vec::new();
     for (name, home) in &state.volumes {
         steps.extend(promotion_steps(state, name, home).into_iter().map(|step| (name.clone(), step)));
-        // First: a new copy does not meet an old one.
+        // Clean up first, so that a new copy does not collide with an old one.
         let mut cleans = home.outdated.iter().filter(|(node, _)| is_ready(**node)).peekable();
         if cleans.peek().is_some() {
             let clean =
@@ -233,7 +210,7 @@ fn can_copy(state: &State, name: &str, moving: &VolumeMove) -> bool {
     if moving.transfer == Transfer::Archive {
         return is_free(name);
     }
-    // One step sends all volumes. For the others it only confirms that.
+    // One step sends all volumes; the steps for the others only confirm it.
     let together = of_generation(state, moving.generation);
     together.iter().find(|name| !is_copied(state, name)).is_some_and(|first| first == name)
         && together.iter().all(|name| is_free(name))
@@ -258,7 +235,7 @@ pub(crate) fn node_name(state: &State, node: NodeId) -> String {
     state.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone())
 }
 
-/// The move that keeps the task of a slot from running, with the name of the volume.
+/// The move that blocks a slot's task, and the volume's name.
 pub(crate) fn moving<'a>(state: &'a State, service: &'a Service, slot: Slot) -> Option<(Cow<'a, str>, &'a VolumeMove)> {
     let mut names = service.task_spec.volumes.values().filter_map(|volume| volume.name_for(slot));
     names.find_map(|name| {
@@ -267,7 +244,7 @@ pub(crate) fn moving<'a>(state: &'a State, service: &'a Service, slot: Slot) -> 
     })
 }
 
-/// Ends the tasks whose volumes move, and lets none of them start. Returns the reason for each slot.
+/// Stops the tasks whose volumes are moving and blocks new ones. Returns the reason for each slot.
 pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key: &ServiceKey) -> Vec<String> {
     if service.removing || service.task_spec.volumes.is_empty() {
         return Vec::new();
@@ -288,18 +265,18 @@ pub(crate) fn hold(state: &State, service: &Service, needs: &mut Needs<'_>, key:
     needs.stops.extend(stops);
     let reason = |(name, moving): &(Cow<'_, str>, &VolumeMove)| {
         let (from, to) = (node_name(state, moving.from), node_name(state, moving.to));
-        format!("volume `{name}` moves from {from} to {to}: the task starts there")
+        format!("volume `{name}` is moving from {from} to {to}: the task will start there")
     };
     slots.values().map(reason).collect()
 }
 
-/// Applies a change. A result of the leader that no longer fits changes nothing.
+/// Applies a change. A stale result from the leader changes nothing.
 pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Result<bool, Rejected> {
     match change {
         VolumeChange::Settle { node } => {
             check_settled(state, name, node)?;
             if let Some(moving) = state.volumes.get(name).and_then(|home| home.moving.as_ref()) {
-                // The other volumes of the task would wait for this one.
+                // Otherwise the task's other volumes would wait for this one.
                 let (generation, reason) = (moving.generation, "a backup was restored".to_owned());
                 self::change(state, name, VolumeChange::Abandon { generation, reason })?;
             }
@@ -335,7 +312,7 @@ pub(crate) fn change(state: &mut State, name: &str, change: VolumeChange) -> Res
             for name in of_generation(state, generation) {
                 let moving = state.volumes.get_mut(&name).and_then(|home| home.moving.as_mut());
                 if let Some(moving) = moving.filter(|moving| moving.transfer == Transfer::PreCopy) {
-                    // A task that started meanwhile has raised the generation of the source.
+                    // A task that started in the meantime has raised the source's generation.
                     (moving.transfer, moving.generation, is_news) = (Transfer::Remainder, revision, true);
                 }
             }
@@ -412,7 +389,7 @@ fn is_copied(state: &State, name: &str) -> bool {
     state.volumes.get(name).and_then(|home| home.moving.as_ref()).is_some_and(|moving| moving.copied)
 }
 
-/// The copies count once all of them are complete.
+/// Makes the copies authoritative once all of them are complete.
 fn complete(state: &mut State, generation: u64) {
     let together = of_generation(state, generation);
     if !together.iter().all(|name| is_copied(state, name)) {
@@ -432,7 +409,7 @@ fn complete(state: &mut State, generation: u64) {
     }
 }
 
-/// A restored backup never meets a running task.
+/// Checks that a restored backup does not conflict with a running task.
 fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected> {
     if !state.nodes.contains_key(&node) {
         return Err(Rejected::UnknownNode { node });
@@ -441,7 +418,7 @@ fn check_settled(state: &State, name: &str, node: NodeId) -> Result<(), Rejected
     if let Some(moving) =
         state.volumes.get(name).and_then(|home| home.moving.as_ref()).filter(|moving| is_up(moving.from))
     {
-        let reason = format!("it moves to {} now", node_name(state, moving.to));
+        let reason = format!("it is currently moving to {}", node_name(state, moving.to));
         return Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     }
     match volumes::users(state, name).find(|task| is_up(task.node)) {
@@ -461,7 +438,7 @@ fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Resul
             return Ok(false);
         }
         if moving.from != to {
-            return refused(format!("it moves to {} already", node_name(state, moving.to)));
+            return refused(format!("it is already moving to {}", node_name(state, moving.to)));
         }
         let generation = moving.generation;
         return change(state, name, VolumeChange::Abandon { generation, reason: "it was called back".to_owned() });
@@ -471,10 +448,10 @@ fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Resul
     }
     let from = source(state, name, home)?;
     if inventory::is_missing(state, name, from) {
-        return refused(format!("{} does not have its data any more", node_name(state, from)));
+        return refused(format!("{} no longer has its data", node_name(state, from)));
     }
     if from == to {
-        return refused(format!("it is on {} already", target.name));
+        return refused(format!("it is already on {}", target.name));
     }
     if state.nodes.get(&from).is_none_or(|node| node.readiness == Readiness::Down) {
         let reason = format!("{} is down: start it, or restore a backup on another host", node_name(state, from));
@@ -513,10 +490,10 @@ fn begin(state: &mut State, name: &str, to: NodeId, transfer: Transfer) -> Resul
     Ok(true)
 }
 
-/// The best node for a volume and its task besides the present one.
+/// The best other node for a volume and its task.
 ///
 /// # Errors
-/// When no other node can take the task.
+/// Fails if no other node can run the task.
 pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
     let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     let Some(home) = state.volumes.get(name) else {
@@ -528,20 +505,17 @@ pub fn best_target(state: &State, name: &str) -> Result<NodeId, Rejected> {
         node.availability = Availability::Drain;
     }
     let Some((key, service, slot)) = volumes::services(state, name).next() else {
-        return refused("no service has it: name a host".to_owned());
+        return refused("no service uses it: specify a host".to_owned());
     };
     let instead_of = state.tasks_in(key, slot).find(|task| task.is_active());
     let wanted = Wanted { key, service: &service.spec, task: &service.task_spec, instead_of };
     Board::new(&without_it).choose(wanted, None, &[], None).or_else(refused)
 }
 
-/// Whether the tasks with a volume fit on the target of a move. Not part of [`crate::apply`], where controllers of different releases
-/// must decide alike.
-///
-/// # Errors
-/// When one does not.
+/// Checks that a volume's tasks fit on the target of a move. Not part of [`crate::apply`], where controllers of
+/// different releases must reach the same decision.
 pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejected> {
-    // Its reasons are more precise.
+    // Check this first, because its errors are more specific.
     begin(&mut state.clone(), name, to, Transfer::Archive)?;
     let (board, together) = (Board::new(state), together(state, name));
     for (key, service, slot) in together.iter().flat_map(|name| volumes::services(state, name)) {
@@ -557,11 +531,11 @@ pub fn check_target(state: &State, name: &str, to: NodeId) -> Result<(), Rejecte
     Ok(())
 }
 
-/// The only node with the data of a volume that does not move.
+/// The only node with the data of a volume that is not moving.
 fn source(state: &State, name: &str, home: &VolumeHome) -> Result<NodeId, Rejected> {
     let refused = |reason: String| Err(Rejected::VolumeStays { volume: name.to_owned(), reason });
     if let Some(moving) = &home.moving {
-        return refused(format!("it moves to {} already", node_name(state, moving.to)));
+        return refused(format!("it is already moving to {}", node_name(state, moving.to)));
     }
     let nodes: BTreeSet<NodeId> = home.nodes().into_iter().filter(|node| state.nodes.contains_key(node)).collect();
     match nodes.first() {
@@ -593,7 +567,7 @@ pub fn together(state: &State, name: &str) -> BTreeSet<String> {
     together
 }
 
-/// A node left the cluster: its moves end, and its copies are forgotten.
+/// Abandons the moves and forgets the copies of a node that left the cluster.
 pub(crate) fn forget_node(state: &mut State, node: NodeId) {
     let concerned = |home: &VolumeHome| {
         home.outdated.contains_key(&node)

@@ -20,7 +20,7 @@ fn endpoint_state(state: &State, task: &Task) -> EndpointState {
     }
 }
 
-/// The host name that is made for a task. One that all tasks of a service have is the service's.
+/// A task's templated host name. A host name shared by all tasks belongs to the service instead.
 fn own_name(state: &State, id: TaskId, task: &Task) -> Option<String> {
     let template = task.spec.container.hostname.as_ref().filter(|hostname| hostname.contains("{{"))?;
     let node_name = &state.nodes.get(&task.node)?.name;
@@ -35,7 +35,7 @@ fn own_name(state: &State, id: TaskId, task: &Task) -> Option<String> {
     Some(placeholders.fill(template)).filter(|name| !name.contains("{{"))
 }
 
-/// Everybody on a network; `None`: there is none of that name.
+/// The membership document of a network, or `None` if it does not exist.
 #[must_use]
 pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     let network = state.networks.get(name)?;
@@ -71,7 +71,7 @@ pub fn network_document(state: &State, name: &str) -> Option<NetworkDocument> {
     let service = |(key, number): (&ServiceKey, &u32)| {
         let service = state.services.get(key)?;
         let attachment = service.task_spec.networks.get(name)?;
-        // One that is made for each task is no name of the service.
+        // A per-task host name is not a name of the service.
         let hostname = service.task_spec.container.hostname.clone().filter(|hostname| !hostname.contains("{{"));
         let service = NetworkService {
             addresses: network.addresses(*number),

@@ -1,7 +1,7 @@
 //! Pure. Overlay networks: subnets, members and their addresses.
 //!
-//! An address is a number within the subnets, the same for IPv4 and IPv6. Hosts, services (virtual addresses) and tasks share the
-//! numbers. Released numbers are reused last, so outdated clients do not reach a new owner.
+//! An address is stored as a number: its offset in the subnets, the same for IPv4 and IPv6. Hosts, services (VIPs) and
+//! tasks share one number space. Released numbers are reused last, so that stale clients do not reach a new owner.
 
 pub(crate) mod adoption;
 
@@ -27,46 +27,44 @@ use crate::rejected::Rejected;
 use crate::schedule;
 use crate::state::State;
 
-/// Where subnets come from unless the user names one, in order. Chosen to stay clear of what clouds and other
-/// orchestrators use by default.
+/// The default subnet pools, in allocation order. Chosen to avoid the defaults of clouds and other orchestrators.
 const POOLS: [Ipv4Net; 2] =
     [Ipv4Net::new_assert(Ipv4Addr::new(10, 72, 0, 0), 13), Ipv4Net::new_assert(Ipv4Addr::new(10, 200, 0, 0), 13)];
-/// Of a network's IPv4 subnet from a pool: 1,022 addresses, ...
+/// The default prefix length of an allocated IPv4 subnet: 1,022 addresses.
 const SUBNET_LENGTH: u8 = 22;
-/// ... and in a large cluster up to 16,382.
+/// The shortest prefix length, used in large clusters: 16,382 addresses.
 const SHORTEST_SUBNET_LENGTH: u8 = 18;
-/// The first VXLAN network identifier that is given out: the ones below are what people number by hand.
+/// The first VNI to allocate. Lower ones are left for manual configuration.
 const FIRST_VNI: u32 = 4096;
 const VNIS: u32 = (1 << 24) - FIRST_VNI;
 
-/// One network between hosts.
+/// An overlay network.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Network {
-    /// The revision that made it.
+    /// The revision that created it.
     pub id: u64,
     /// The VXLAN network identifier.
     pub vni: u32,
-    /// Whose it is; `None`: made by hand, and stays until it is removed by hand.
+    /// The owning stack. `None` for a manually created network, which must also be removed manually.
     pub stack: Option<StackName>,
-    /// As the user wants it.
     pub spec: Arc<NetworkSpec>,
-    /// IPv4 unless it has none, then IPv6 where it has one.
+    /// The IPv4 subnet, if any, followed by the IPv6 subnet, if any.
     pub subnets: Vec<IpNet>,
     /// The revision that last changed its document.
     pub generation: u64,
-    /// The hosts on it, and their numbers.
+    /// The attached hosts and their address numbers.
     pub hosts: OrdMap<NodeId, u32>,
-    /// The services on it, and the numbers of their virtual addresses.
+    /// The attached services and the numbers of their VIPs.
     pub services: OrdMap<ServiceKey, u32>,
-    /// The tasks on it, and their numbers.
+    /// The attached tasks and their address numbers.
     pub tasks: OrdMap<TaskId, u32>,
-    /// The containers on it that belong to no stack, by the id that their host gave them.
+    /// The attached standalone containers, by container id.
     #[serde(default)]
     pub guests: OrdMap<String, Guest>,
-    /// Numbers that the user gave to the only task of a service.
+    /// The numbers of static addresses of single-task services.
     #[serde(default)]
     pub fixed: OrdMap<ServiceKey, u32>,
-    /// The number given out last.
+    /// The most recently allocated number.
     pub last: u32,
     /// Index over all the numbers above.
     #[serde(skip)]
@@ -74,19 +72,19 @@ pub struct Network {
 }
 
 impl Network {
-    /// How many addresses it has to give.
+    /// The number of allocatable addresses.
     #[must_use]
     pub fn capacity(&self) -> u32 {
         self.subnets.first().map_or(0, capacity)
     }
 
-    /// How many of them are free.
+    /// The number of free addresses.
     #[must_use]
     pub fn free(&self) -> u32 {
         self.capacity().saturating_sub(u32::try_from(self.used.len()).unwrap_or(u32::MAX))
     }
 
-    /// The index after the network was read.
+    /// Rebuilds the index after deserialization.
     pub(crate) fn reindex(&mut self) {
         self.used = self
             .hosts
@@ -99,12 +97,11 @@ impl Network {
             .collect();
     }
 
-    /// Whether somebody has these addresses.
     pub(crate) fn is_used(&self, number: u32) -> bool {
         self.used.contains(&number)
     }
 
-    /// Takes this number, unless somebody has it.
+    /// Allocates this number if it is free.
     pub(crate) fn take_number(&mut self, number: u32) -> Option<u32> {
         let is_free = (1..=self.capacity()).contains(&number) && !self.used.contains(&number);
         is_free.then(|| {
@@ -127,7 +124,7 @@ impl Network {
         None
     }
 
-    /// A number for one more task of the service.
+    /// Allocates a number for a new task of the service.
     fn take_for(&mut self, service: &ServiceKey) -> Option<u32> {
         match self.fixed.get(service) {
             Some(fixed) if self.tasks.values().any(|taken| taken == fixed) => None,
@@ -153,7 +150,7 @@ impl Network {
         self.subnets.iter().filter_map(with_length).collect()
     }
 
-    /// The number of an address of its subnets that can be given to somebody.
+    /// The number of an address, if it is an allocatable address of the subnets.
     pub(crate) fn number_of(&self, address: IpAddr) -> Option<u32> {
         let subnet = self.subnets.iter().find(|subnet| subnet.contains(&address))?;
         let number = match (subnet.network(), address) {
@@ -164,22 +161,23 @@ impl Network {
         (1..=self.capacity()).contains(&number).then_some(number)
     }
 
-    /// The number of the addresses that the user gave to a service; both families have the same.
+    /// The number of a service's static addresses, which must be the same in both families.
     fn fixed_number(&self, key: &str, attachment: &NetworkAttachment) -> Result<Option<u32>, (IpAddr, String)> {
         let given = [attachment.address.map(IpAddr::V4), attachment.ipv6_address.map(IpAddr::V6)];
         let mut found: Option<u32> = None;
         for address in given.into_iter().flatten() {
-            let number = self
-                .number_of(address)
-                .ok_or_else(|| (address, format!("network `{key}` has the addresses of {}", texts(&self.subnets))))?;
+            let number = self.number_of(address).ok_or_else(|| {
+                (address, format!("it is outside the subnets of network `{key}`: {}", texts(&self.subnets)))
+            })?;
             match found {
                 Some(other) if other != number => {
                     let matching = self.addresses(other).into_iter().find(|address| address.is_ipv6());
-                    let matching = matching.map_or_else(String::new, |address| format!(": here it is {address}"));
+                    let matching = matching.map_or_else(String::new, |address| format!(": use {address}"));
                     return Err((
                         address,
                         format!(
-                            "the IPv4 and the IPv6 address of a task have the same number in their subnets{matching}"
+                            "the IPv4 and IPv6 addresses of a task must have the same offset in their \
+                             subnets{matching}"
                         ),
                     ));
                 }
@@ -190,7 +188,7 @@ impl Network {
     }
 }
 
-/// How many numbers a subnet has: all but those of the network itself and, for IPv4, of everybody on it.
+/// The number of usable addresses in a subnet, excluding the network address and the IPv4 broadcast address.
 fn capacity(subnet: &IpNet) -> u32 {
     let bits = subnet.max_prefix_len() - subnet.prefix_len();
     1_u32.checked_shl(u32::from(bits)).unwrap_or(u32::MAX).saturating_sub(2)
@@ -207,7 +205,7 @@ fn meet(one: &IpNet, other: &IpNet) -> bool {
     one.contains(other) || other.contains(one)
 }
 
-/// The networks that the stack's services are on, by full name. A service that names none is on `default`.
+/// The networks that the stack's services use, by full name. A service that lists none uses `default`.
 fn wanted(stack: &StackSpec) -> BTreeMap<String, NetworkSpec> {
     let mut keys: BTreeSet<&str> = BTreeSet::new();
     for service in stack.services.values().filter(|service| service.container.network_mode == NetworkMode::Networks) {
@@ -223,10 +221,10 @@ fn wanted(stack: &StackSpec) -> BTreeMap<String, NetworkSpec> {
     keys.into_iter().map(named).collect()
 }
 
-/// The networks as they are once the stack is deployed.
+/// The networks as they will be once the stack is deployed.
 ///
 /// # Errors
-/// One of them cannot be as it is asked for.
+/// Fails if one cannot be configured as requested.
 pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<OrdMap<String, Network>, Rejected> {
     let mut networks = state.networks.clone();
     for (name, spec) in wanted(stack) {
@@ -236,7 +234,7 @@ pub(crate) fn with_stack(state: &State, stack: &StackSpec) -> Result<OrdMap<Stri
             }
             continue;
         }
-        // `docker stack deploy` makes the networks of a stack by hand.
+        // `docker stack deploy` creates a stack's networks separately.
         if let Some(present) = networks.get_mut(&name)
             && present.stack.is_none()
             && present.spec.labels.get(NAMESPACE).is_some_and(|owner| owner == stack.name.as_str())
@@ -277,7 +275,7 @@ fn expected_tasks(state: &State, stack: &StackSpec, network: &str) -> u32 {
     stack.services.values().filter(is_on_it).map(tasks).fold(0, u32::saturating_add)
 }
 
-/// The pools of the cluster, and the size of its smallest subnets.
+/// The cluster's pools, and the size of its smallest subnets.
 #[must_use]
 pub fn address_pools(state: &State) -> AddressPools {
     chosen_pools(state).cloned().unwrap_or_else(|| AddressPools { pools: POOLS.to_vec(), subnet_size: SUBNET_LENGTH })
@@ -287,7 +285,7 @@ fn chosen_pools(state: &State) -> Option<&AddressPools> {
     state.identity.as_ref()?.address_pools.as_ref()
 }
 
-/// How long the prefix of a new network's subnet is: four times the room for every host and task that is known of now.
+/// The prefix length for a new network, with room for four times the currently known hosts and tasks.
 fn subnet_length(state: &State, tasks: u32) -> u8 {
     let hosts = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
     let room = hosts.saturating_add(tasks).saturating_mul(4);
@@ -297,7 +295,7 @@ fn subnet_length(state: &State, tasks: u32) -> u8 {
 
 /// The first subnet of the pools that overlaps none of the others.
 fn free_subnet(pools: &[Ipv4Net], length: u8, others: impl Iterator<Item = IpNet>) -> Option<Ipv4Net> {
-    // By their first addresses: each subnet is passed once, however many there are.
+    // Sort by start address, so that one pass over the subnets is enough.
     let mut taken: Vec<(u32, u32)> = others
         .filter_map(|subnet| match subnet {
             IpNet::V4(subnet) => Some((subnet.network().to_bits(), subnet.broadcast().to_bits())),
@@ -318,7 +316,7 @@ fn free_subnet(pools: &[Ipv4Net], length: u8, others: impl Iterator<Item = IpNet
     })
 }
 
-/// Makes a network, or changes what can be changed of one. `tasks`: how many will be on it.
+/// Creates a network or updates its mutable settings. `tasks` is the expected number of tasks.
 fn put(
     state: &State,
     networks: &mut OrdMap<String, Network>,
@@ -335,7 +333,7 @@ fn put(
         }
         let is_encrypted = encryption::is_encrypted(present);
         let families = |spec: &NetworkSpec| (!spec.without_ipv4, spec.ipv6);
-        // A network that a host has reported after a restore has its subnets, but not the stack file that named them.
+        // A network adopted from a host after a restore has its subnets, but not the spec that named them.
         let has_them = present.spec.subnets.is_empty()
             && spec.subnets.iter().all(|subnet| present.subnets.contains(&subnet.trunc()))
             && state.controllers_know(REPORTS_VOLUMES);
@@ -384,7 +382,7 @@ fn put(
         let taken: Vec<IpNet> = others().flat_map(|(_, other)| &other.subnets).chain(routes).copied().collect();
         let AddressPools { pools, subnet_size } = address_pools(state);
         let largest = if chosen_pools(state).is_some() { subnet_size } else { subnet_length(state, tasks) };
-        // Where no large one is left a smaller one does.
+        // Fall back to a smaller subnet if no large one is left.
         let free = (largest..=subnet_size)
             .find_map(|length| free_subnet(&pools, length, taken.iter().copied()))
             .ok_or_else(|| Rejected::NoFreeSubnet { network: name.to_owned() })?;
@@ -408,7 +406,7 @@ fn put(
         last: 0,
         used: OrdSet::new(),
     };
-    // Its services keep their places; nobody else was on it.
+    // Keep its services attached; it had no other members.
     if let Some(present) = networks.get(name) {
         for service in present.services.keys() {
             let number = network.take();
@@ -423,7 +421,7 @@ fn texts(subnets: &[IpNet]) -> String {
     subnets.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// A host that reaches part of the subnet in another way, and by which route.
+/// A host with a route that overlaps the subnet, and that route.
 fn route_of_a_host(state: &State, subnet: &IpNet) -> Option<(String, IpNet)> {
     state.nodes.values().find_map(|node| {
         let route = node.description.routes.iter().find(|route| meet(route, subnet))?;
@@ -441,7 +439,7 @@ fn free_vni(state: &State, networks: &OrdMap<String, Network>) -> u32 {
 /// A /64 of the cluster's own /48 of unique local addresses (RFC 4193).
 fn unique_local(state: &State, vni: u32) -> Ipv6Net {
     let cluster = state.identity.as_ref().map_or("", |identity| identity.cluster_id.as_str());
-    // FNV-1a, 64 bits: it only has to be the same everywhere and to differ between clusters.
+    // 64-bit FNV-1a: it only needs to be deterministic and to differ between clusters.
     let hash = cluster
         .bytes()
         .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3));
@@ -451,7 +449,7 @@ fn unique_local(state: &State, vni: u32) -> Ipv6Net {
     Ipv6Net::new(Ipv6Addr::from_bits(bits), 64).unwrap_or_default()
 }
 
-/// Holds the addresses that the user gave to services.
+/// Reserves the static addresses of services.
 fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &StackSpec) -> Result<(), Rejected> {
     let mut wanted: BTreeMap<(String, ServiceKey), u32> = BTreeMap::new();
     for (service_name, service) in &stack.services {
@@ -472,10 +470,12 @@ fn fix_addresses(state: &State, networks: &mut OrdMap<String, Network>, stack: &
             })?;
             let Some(number) = number else { continue };
             if !matches!(service.mode.slots(), Some(0 | 1)) {
-                return Err(refuse("only a service of one replica can have it".to_owned()));
+                return Err(refuse("a static address requires a service with one replica".to_owned()));
             }
             if schedule::can_start_first(service) {
-                return Err(refuse("`update_config.order: start-first` needs it twice at a time".to_owned()));
+                return Err(refuse(
+                    "`update_config.order: start-first` would need it for two tasks at once".to_owned(),
+                ));
             }
             let twice = wanted.iter().any(|((other, _), taken)| *other == name && *taken == number);
             let is_another_services = |task: &TaskId| state.tasks.get(task).is_some_and(|task| task.service != key);
@@ -513,7 +513,7 @@ pub fn networks_of(state: &State, node: NodeId) -> impl Iterator<Item = (&String
     state.networks.iter().filter(move |(_, network)| network.hosts.contains_key(&node))
 }
 
-/// Gives a service that has changed its virtual address on each of its networks, and takes it back on the others.
+/// Allocates a changed service's VIP on each of its networks, and releases it on all others.
 pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
     let on: BTreeSet<String> =
         state.services.get(key).map(|service| service.task_spec.networks.keys().cloned().collect()).unwrap_or_default();
@@ -538,9 +538,9 @@ pub(crate) fn settle_service(state: &mut State, key: &ServiceKey) {
     }
 }
 
-/// What a service publishes by way of a network: all that it does, on that of its networks which has its tasks' default
-/// route, so that answers go the way that questions came. Ports
-/// of mode `host` are among them: each host publishes its own tasks' by them.
+/// The ports that a service publishes through a network. All of them use the network with its tasks' default route, so
+/// that replies take the same path as requests. This includes `host` mode ports, which each host publishes for its own
+/// tasks.
 pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<PublishedPort> {
     let Some(service) = state.services.get(key) else { return Vec::new() };
     let leads_outside = |name: &String| state.networks.get(name).is_some_and(|network| !network.spec.internal);
@@ -553,13 +553,13 @@ pub(crate) fn published(state: &State, name: &str, key: &ServiceKey) -> Vec<Publ
     ports.filter(|port| port.published.is_some()).cloned().collect()
 }
 
-/// Makes those hosts be on the network that have tasks there, or all of them where something on it is published.
+/// Attaches the hosts that have tasks on the network, or all hosts if it publishes a port.
 pub(crate) fn settle_hosts(state: &mut State, name: &str) {
     let Some(network) = state.networks.get(name) else { return };
     let on_every_host = |port: &PublishedPort| port.mode == PublishMode::Ingress;
     let is_published = network.services.keys().any(|key| published(state, name, key).iter().any(on_every_host));
     let wanted: BTreeSet<NodeId> = if is_published {
-        // One that cannot be on it has no task of it, and publishes nothing of it either.
+        // A host that cannot join the network runs none of its tasks and publishes none of its ports.
         let may = |node: &&Node| !encryption::is_encrypted(network) || encryption::unable(node).is_none();
         state.nodes.values().filter(may).map(|node| node.id).collect()
     } else {
@@ -584,7 +584,7 @@ pub(crate) fn settle_hosts(state: &mut State, name: &str) {
     }
 }
 
-/// [`settle_hosts`] of every network: a host has come or gone.
+/// Runs [`settle_hosts`] for every network, after a host has joined or left.
 pub(crate) fn settle_all_hosts(state: &mut State) {
     let names: Vec<String> = state.networks.keys().cloned().collect();
     for name in names {
@@ -592,7 +592,7 @@ pub(crate) fn settle_all_hosts(state: &mut State) {
     }
 }
 
-/// Addresses for a new task, on each of its networks; `None`: there is none left on one of them.
+/// Allocates a new task's addresses on each of its networks. Returns `None` if one of them is full.
 pub(crate) fn join(
     state: &mut State,
     id: TaskId,
@@ -600,7 +600,7 @@ pub(crate) fn join(
     node: NodeId,
     spec: &TaskSpec,
 ) -> Option<BTreeMap<String, Vec<IpAddr>>> {
-    // All or nothing: the state is only changed once every network has an address.
+    // All or nothing: the state changes only once every network has provided an address.
     let mut networks = state.networks.clone();
     let mut addresses = BTreeMap::new();
     for name in spec.networks.keys() {
@@ -617,7 +617,7 @@ pub(crate) fn join(
     Some(addresses)
 }
 
-/// A task has ended, or is given up: its addresses are free.
+/// Releases the addresses of a finished or lost task.
 pub(crate) fn leave(state: &mut State, id: TaskId, spec: &TaskSpec) {
     for name in spec.networks.keys() {
         let Some(network) = state.networks.get_mut(name) else { continue };
@@ -631,7 +631,7 @@ pub(crate) fn leave(state: &mut State, id: TaskId, spec: &TaskSpec) {
     }
 }
 
-/// Networks of stacks that nobody is on, and that no deployed stack asks for, vanish.
+/// Deletes stack networks that have no members and that no deployed stack needs.
 pub(crate) fn sweep(state: &mut State) {
     let asked_for: BTreeSet<String> = state
         .stacks
@@ -663,7 +663,7 @@ fn remove(state: &mut State, name: &str) {
     }
 }
 
-/// Makes a network by hand.
+/// Creates a network outside of any stack.
 pub(crate) fn put_by_hand(state: &mut State, name: &str, spec: NetworkSpec) -> Result<(), Rejected> {
     if let Some(present) = state.networks.get(name)
         && let Some(owner) = &present.stack
@@ -676,7 +676,7 @@ pub(crate) fn put_by_hand(state: &mut State, name: &str, spec: NetworkSpec) -> R
     Ok(())
 }
 
-/// Removes a network that was made by hand.
+/// Removes a manually created network.
 pub(crate) fn remove_by_hand(state: &mut State, name: &str) -> Result<(), Rejected> {
     let network =
         state.networks.get(name).ok_or_else(|| Rejected::UnknownClusterNetwork { network: name.to_owned() })?;
@@ -693,7 +693,7 @@ pub(crate) fn remove_by_hand(state: &mut State, name: &str) -> Result<(), Reject
     Ok(())
 }
 
-/// A host's networks, as its assignment says them.
+/// A host's networks, in the form used by its assignment.
 pub(crate) fn assigned(state: &State, node: NodeId) -> BTreeMap<String, AssignedNetwork> {
     let one = |(name, network): (&String, &Network)| {
         let number = network.hosts.get(&node)?;
@@ -710,8 +710,8 @@ pub(crate) fn assigned(state: &State, node: NodeId) -> BTreeMap<String, Assigned
     networks_of(state, node).filter_map(one).collect()
 }
 
-/// Whether every host that could send a draining task something new has said that it no longer does. A host that is not
-/// heard is not waited for.
+/// Whether every host that could send new connections to a draining task has acknowledged the change. Hosts that are
+/// down are not waited for.
 pub(crate) fn is_drained(state: &State, task: &Task) -> bool {
     let Some(draining) = task.draining else { return true };
     task.spec.networks.keys().filter_map(|name| state.networks.get(name)).all(|network| {
@@ -723,8 +723,8 @@ pub(crate) fn is_drained(state: &State, task: &Task) -> bool {
     })
 }
 
-/// Whether it matters to anybody that the node has applied its networks' documents as of `revision`. The leader asks
-/// before it writes an acknowledgement into the log.
+/// Whether anything is waiting for the node to apply its network documents up to `revision`. The leader checks this
+/// before writing an acknowledgement to the log.
 #[must_use]
 pub fn is_acknowledgement_awaited(state: &State, node: NodeId, revision: u64) -> bool {
     let Some(applied) = state.nodes.get(&node).map(|node| node.networks_applied) else { return false };
@@ -734,7 +734,7 @@ pub fn is_acknowledgement_awaited(state: &State, node: NodeId, revision: u64) ->
     is_drained || encryption::is_awaited(state, node, applied, revision)
 }
 
-/// Whether hosts may send the task something new, so that it can end only once they no longer do.
+/// Whether hosts may be sending the task new connections, so that it must drain before it stops.
 pub(crate) fn must_drain(task: &Task) -> bool {
     task.status.ready && !task.addresses.is_empty()
 }

@@ -6,11 +6,11 @@ use stack_model::{Origin, ServiceName};
 use crate::rejected::Rejected;
 use crate::state::State;
 
-/// Refuses a deploy that has its name from its folder alone, comes from another project than the stack that is there, and
-/// would end services of that stack.
+/// Rejects a deploy that is named after its folder, comes from a different project than the existing stack, and would
+/// remove services of that stack.
 ///
 /// # Errors
-/// [`Rejected::OtherProject`], with both places and the services that would end.
+/// Returns [`Rejected::OtherProject`] with both origins and the affected services.
 pub fn judge(state: &State, spec: &StackSpec, origin: &Origin) -> Result<(), Rejected> {
     let Some(stack) = state.stacks.get(&spec.name).filter(|stack| !stack.removing) else { return Ok(()) };
     let Some(present) = stack.origin.as_ref().filter(|present| !present.is_same_project(origin)) else { return Ok(()) };
@@ -47,7 +47,7 @@ mod tests {
     use super::repository;
 
     #[test]
-    fn an_image_s_repository_is_its_name_without_tag_and_digest() {
+    fn repository_strips_the_tag_and_digest() {
         for (reference, name) in [
             ("nginx", "nginx"),
             ("docker.io/library/nginx:1.27@sha256:00", "nginx"),

@@ -1,4 +1,4 @@
-//! Pure. Selects nodes for the tasks of a service, while a plan grows.
+//! Pure. Selects nodes for a service's tasks while a plan is being built.
 
 use std::collections::BTreeSet;
 
@@ -10,11 +10,11 @@ use crate::schedule::{Board, Wanted};
 use crate::state::{Service, State};
 use crate::{moves, reconciliation, rollout, volumes};
 
-/// What takes the place of a task that is replaced.
+/// The replacement for a task.
 pub(crate) enum Successor {
-    /// A task that is there before the old one ends: it starts first, or is held until then.
+    /// A task created before the old one stops. It either starts first or is held until then.
     Start(NewTask),
-    /// One that gets its place once the old one has ended.
+    /// The replacement is scheduled only after the old task has stopped.
     AfterIt,
 }
 
@@ -25,12 +25,12 @@ pub(crate) struct Placing<'a, 'b, 'c> {
     pub(crate) service: &'a Service,
     pub(crate) ids: &'b mut Ids<'c>,
     pub(crate) board: &'b mut Board<'a>,
-    /// The reason why no node takes one more task: what is placed later takes room, so that it stays true in this plan.
+    /// Caches why no node can take another task. Later placements only use more room, so it stays valid for this plan.
     pub(crate) hopeless: Option<String>,
 }
 
 impl<'a> Placing<'a, '_, '_> {
-    /// The best node; those to avoid only where no other fits.
+    /// The best node. Nodes in `avoid` are used only if no other fits.
     fn choose(&self, slot: Slot, avoid: &[NodeId], instead_of: Option<&Task>) -> Result<NodeId, String> {
         if let Some(reason) = volumes::apart(self.state, self.key, self.service, slot) {
             return Err(reason);
@@ -54,13 +54,14 @@ impl<'a> Placing<'a, '_, '_> {
                     format!("volume `{volume}` is on {}", names.join(" and "))
                 };
                 format!(
-                    "{}: no host with the data can run the task. Move a volume (stack volume move VOLUME --to NODE), or give its data up (stack volume forget VOLUME)",
+                    "{}: no host with the data can run the task. Move a volume (stack volume move VOLUME --to \
+                     NODE), or discard its data (stack volume forget VOLUME)",
                     unrecorded.iter().map(place).collect::<Vec<_>>().join(", ")
                 )
             });
         }
         let anonymous = volumes::anonymous_node(self.state, self.key, slot);
-        // A version that cannot start must not take the slot away from its data.
+        // A version that cannot start must not move the slot away from its data.
         let avoid = if anonymous.is_some_and(|node| avoid.contains(&node)) { &[] } else { avoid };
         let home = volumes::home(self.state, self.service, slot)
             .or(anonymous)
@@ -81,10 +82,10 @@ impl<'a> Placing<'a, '_, '_> {
         NewTask { id: self.ids.task(), service: self.key.clone(), slot, node, version: self.service.version, held }
     }
 
-    /// A task for an empty slot, or one beside the task that it replaces.
+    /// Schedules a task for an empty slot, or alongside the task that it replaces.
     ///
     /// # Errors
-    /// No node fits: why, with counts.
+    /// Explains, with counts, why no node fits.
     pub(crate) fn start(&mut self, slot: Slot, avoid: &[NodeId]) -> Result<NewTask, String> {
         if let (Some(reason), Slot::Replica(_)) = (&self.hopeless, slot) {
             return Err(reason.clone());
@@ -101,13 +102,13 @@ impl<'a> Placing<'a, '_, '_> {
         }
     }
 
-    /// What takes the place of a task. Where the service starts the new one first and no node has room for both, or where it
-    /// stops the old one first, the new one is prepared and held until the old one has ended.
+    /// Schedules the replacement for a task. With `stop-first`, or with `start-first` if no node has room for both, the
+    /// new task is prepared and held until the old one has stopped.
     ///
     /// # Errors
-    /// No node fits, even without the old task: why, with counts.
+    /// Explains, with counts, why no node fits even without the old task.
     pub(crate) fn successor(&mut self, old: &Task, avoid: &[NodeId]) -> Result<Successor, String> {
-        // The new task has the address of the old one, and can be on no node before that gave it back.
+        // The new task reuses the old one's static address, so it cannot be scheduled until that is released.
         let mut networks = self.service.task_spec.networks.keys().filter_map(|name| self.state.networks.get(name));
         if networks.any(|network| network.fixed.contains_key(self.key)) {
             return Ok(Successor::AfterIt);
@@ -115,7 +116,7 @@ impl<'a> Placing<'a, '_, '_> {
         let mut refused = None;
         let mut starts_first = rollout::starts_first(self.state, self.service, old);
         if volumes::may_become_bound(self.state, self.service, old) {
-            // Only the last report of the old task says whether the slot may leave its node.
+            // Only the old task's final report shows whether the slot may leave its node.
             if self.choose(old.slot, avoid, Some(old))? != old.node {
                 return Ok(Successor::AfterIt);
             }
@@ -137,7 +138,7 @@ impl<'a> Placing<'a, '_, '_> {
         Ok(Successor::Start(self.place(old.slot, node, true)))
     }
 
-    /// Whether a task that cannot fetch its images would find them on another node that can take it.
+    /// Whether another eligible node has the images that a task cannot pull.
     pub(crate) fn has_image_elsewhere(&self, task: &Task) -> bool {
         if matches!(task.slot, Slot::Node(_))
             || volumes::bound(self.state, self.key, self.service, task.slot).is_some()

@@ -1,4 +1,4 @@
-//! Pure. The leader's decisions: first the needs of each service, then the placement.
+//! Pure. The leader's decisions: first what each service needs, then placement.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use crate::schedule::Board;
 use crate::state::{Service, State, Unplaced};
 use crate::volumes;
 
-/// Where a plan's ids come from: 128 random bits at each call in production, a counter in a test.
+/// The source of a plan's ids: 128 random bits per call in production, a counter in tests.
 pub struct Ids<'a>(pub &'a mut dyn FnMut() -> u128);
 
 impl Ids<'_> {
@@ -23,8 +23,8 @@ impl Ids<'_> {
     }
 }
 
-/// Decides what to do now. Empty when everything is as wanted or on its way; then `wake_at` says when time alone will
-/// change that.
+/// Decides what to do now. The plan is empty if everything is converged or in progress; `wake_at` then gives the next
+/// time at which that can change.
 pub fn plan(state: &State, now: Timestamp, ids: &mut Ids<'_>) -> Plan {
     let now = now.max(state.time);
     let mut plan = Plan::default();
@@ -139,12 +139,12 @@ fn plan_service<'a>(
             Ok(Successor::AfterIt) => plan.changes.push(Change::StopTask { stop: task.id }),
             Err(reason) => {
                 pending(1, reason);
-                // Without its data it is nothing elsewhere.
+                // A task with a local volume cannot move.
                 let stays = volumes::bound(state, key, service, task.slot).is_some_and(|(node, _)| node == task.node);
                 if (!is_misplaced || stays) && task.status.ready {
                     continue;
                 }
-                // It must leave, or it does not serve: to make room for its successor loses nothing.
+                // It must leave or is not ready, so stopping it to make room for its successor loses nothing.
                 plan.changes.push(Change::StopTask { stop: task.id });
             }
         }
@@ -160,13 +160,13 @@ fn plan_service<'a>(
 }
 
 impl Plan {
-    /// Nothing to commit.
+    /// Whether there is nothing to commit.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.changes.is_empty()
     }
 
-    /// How many tasks it starts, and how many it asks to end.
+    /// The number of tasks that it starts and stops.
     #[must_use]
     pub fn starts_and_stops(&self) -> (usize, usize) {
         self.changes.iter().fold((0, 0), |(starts, stops), change| match change {

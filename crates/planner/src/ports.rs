@@ -9,18 +9,18 @@ use crate::rejected::Rejected;
 use crate::schedule;
 use crate::state::State;
 
-/// Host ports that are drawn for a published port without a number, as Swarm does.
+/// The range from which host ports are allocated if none is specified, as in Swarm.
 const DYNAMIC_PORTS: std::ops::RangeInclusive<u16> = 30000..=32767;
 
 type PortKey = (u16, Protocol);
 type TakenPorts = BTreeMap<PortKey, Vec<(ServiceKey, PublishedPort)>>;
 
-/// The numbers of which a port gets one that has none.
+/// The range from which a port without a fixed number is allocated.
 fn candidates(port: &PublishedPort) -> std::ops::RangeInclusive<u16> {
     port.published_within.map_or(DYNAMIC_PORTS, |(first, last)| first..=last)
 }
 
-/// What the services of other stacks publish.
+/// The ports that other stacks' services publish.
 fn published_ports(state: &State, except: &StackName) -> TakenPorts {
     let mut taken = TakenPorts::new();
     for (key, service) in &state.services {
@@ -36,8 +36,8 @@ fn published_ports(state: &State, except: &StackName) -> TakenPorts {
     taken
 }
 
-/// Gives every published port of a stack a number, and refuses what another service has. Numbers that the user wrote
-/// come first, then those that a service had before, then new ones: a new service takes no port from an old one.
+/// Assigns a number to every published port of a stack, and rejects conflicts with other services. Explicit numbers
+/// come first, then previously allocated ones, then new ones, so a new service never takes an existing service's port.
 pub(crate) fn fill(
     state: &State,
     stack: &StackName,

@@ -1,5 +1,5 @@
-//! Pure. After a restore or recovery the hosts know more than the state. Each one reports its tasks, networks and volumes before it
-//! gets an assignment, and the state takes them over.
+//! Pure. After a restore or recovery, the hosts are ahead of the state. Each host reports its tasks, networks and
+//! volumes before it gets an assignment, and the state adopts them.
 
 use imbl::OrdSet;
 use serde::{Deserialize, Serialize};
@@ -11,7 +11,7 @@ use crate::rejected::Rejected;
 use crate::state::{Service, State};
 use crate::volumes;
 
-/// The time between a restore and the report of the last host.
+/// The state kept from a restore until the last host has reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reconciliation {
     /// The revision of the backup. Hosts may know later ones, up to `resumed`.
@@ -20,13 +20,14 @@ pub struct Reconciliation {
     pub resumed: u64,
     /// The nodes that have not reported. They get no assignment and no new task.
     pub pending: OrdSet<NodeId>,
-    /// The stacks that users have deployed or removed since the restore. No task that is reported later counts as newer than that.
+    /// The stacks that users have deployed or removed since the restore. Their tasks that are reported later do not
+    /// count as newer.
     #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
     pub decided_stacks: OrdSet<StackName>,
-    /// The same for commands about single services.
+    /// Likewise for commands on single services.
     #[serde(default, skip_serializing_if = "OrdSet::is_empty")]
     pub decided_services: OrdSet<ServiceKey>,
-    /// Until then a task that could already run on one of them is not started. `None`: that time is over.
+    /// Until this time, a task that may already be running on a pending node is not started. `None` once it has passed.
     pub until: Option<Timestamp>,
 }
 
@@ -36,7 +37,7 @@ impl Reconciliation {
     }
 }
 
-/// The stack and the services about which a command decides while hosts are pending.
+/// The stack and services that a command redefines while hosts are pending.
 pub(crate) fn decided_by(state: &State, command: &Command) -> (Option<StackName>, Vec<ServiceKey>) {
     match command {
         _ if state.reconciliation.as_ref().is_none_or(|found| found.pending.is_empty()) => (None, Vec::new()),
@@ -53,7 +54,7 @@ pub(crate) fn decided_by(state: &State, command: &Command) -> (Option<StackName>
     }
 }
 
-/// Notes the result of [`decided_by`]. False: nothing is new.
+/// Records the result of [`decided_by`]. Returns false if nothing changed.
 pub(crate) fn note_decided(state: &mut State, (stack, services): (Option<StackName>, Vec<ServiceKey>)) -> bool {
     let Some(found) = &mut state.reconciliation else { return false };
     let before = found.decided_stacks.len() + found.decided_services.len();
@@ -74,17 +75,17 @@ fn waiting(state: &State) -> Option<&Reconciliation> {
     state.reconciliation.as_ref().filter(|found| found.until.is_some() && !found.pending.is_empty())
 }
 
-/// The end of a sentence about something that waits for hosts. `None`: nothing waits.
+/// Names the awaited hosts, as the end of a message. `None` if no host is awaited.
 #[must_use]
 pub fn awaited_hosts(state: &State) -> Option<String> {
     let names: Vec<String> = waiting(state)?.pending.iter().map(|node| node_name(state, *node)).collect();
     Some(format!(
-        "{}, not heard since the cluster was restored. For a lost host: stack node rm --force NODE",
+        "{}, not heard from since the cluster was restored. For a lost host: stack node rm --force NODE",
         names.join(", ")
     ))
 }
 
-/// The reason why a slot gets no task yet: a host that has not reported may have newer data.
+/// Why a slot gets no task yet: a host that has not reported may have newer data.
 pub(crate) fn awaits_volume(state: &State, service: &Service, slot: Slot) -> Option<String> {
     let resumed = waiting(state)?.resumed;
     let is_settled = |name: &str| {
@@ -95,15 +96,15 @@ pub(crate) fn awaits_volume(state: &State, service: &Service, slot: Slot) -> Opt
     Some(format!("newer data of volume `{name}` may be on {}", awaited_hosts(state)?))
 }
 
-/// The reason why the slot of a task that ended after the backup stays empty.
+/// Why the slot of a task that ended after the backup stays empty.
 pub(crate) fn awaits_successor(state: &State, last: &Task) -> Option<String> {
     let has_ended_since = last.status.phase == Phase::Lost && last.revision <= waiting(state)?.backup;
     let is_heard = state.nodes.contains_key(&last.node) && !state.is_pending(last.node);
     (has_ended_since && is_heard && matches!(last.slot, Slot::Replica(_)))
-        .then(|| Some(format!("its task may run on {}", awaited_hosts(state)?)))?
+        .then(|| Some(format!("its task may be running on {}", awaited_hosts(state)?)))?
 }
 
-/// A node has reported, cannot report, or is gone.
+/// Stops waiting for a node that has reported, cannot report, or was removed.
 pub(crate) fn dismiss(state: &mut State, node: NodeId) {
     if let Some(reconciliation) = &mut state.reconciliation {
         reconciliation.pending.remove(&node);
@@ -111,7 +112,7 @@ pub(crate) fn dismiss(state: &mut State, node: NodeId) {
     state.reconciliation.take_if(|found| found.until.is_none() && found.pending.is_empty());
 }
 
-/// The time for missing hosts is over.
+/// Stops waiting for missing hosts after the timeout.
 pub(crate) fn stop_waiting(state: &mut State) -> bool {
     let was_waiting = state.reconciliation.as_mut().and_then(|found| found.until.take()).is_some();
     state.reconciliation.take_if(|found| found.pending.is_empty());
@@ -131,15 +132,15 @@ pub(crate) fn is_same_spec(one: &TaskSpec, other: &TaskSpec) -> bool {
     TaskSpec { round: other.round, ..one.clone() } == *other
 }
 
-/// Whether the tasks of a service can be ended and started again as they are.
+/// Checks that a service's tasks can be stopped and recreated unchanged.
 ///
 /// # Errors
-/// When the restored state lacks the definition of what runs.
+/// Fails if the restored state lacks the definition of the running tasks.
 pub fn check_replaceable(state: &State, key: &ServiceKey) -> Result<(), Rejected> {
     newer_specs(state, key).next().map_or(Ok(()), |_| Err(Rejected::NewerThanBackup { service: key.clone() }))
 }
 
-/// A client edits the definition that it has read, which is outdated or incomplete here. Only one that describes what runs is taken.
+/// Accepts an edit only if it matches what is running, because the client based it on a stale or incomplete definition.
 pub(crate) fn check_edit(state: &State, key: &ServiceKey, wanted: &TaskSpec) -> Result<(), Rejected> {
     if newer_specs(state, key).any(|spec| is_same_spec(spec, wanted)) { Ok(()) } else { check_replaceable(state, key) }
 }

@@ -1,7 +1,7 @@
-//! Pure. A state that goes on without the controllers that had it: after the loss of their majority, and from a backup.
+//! Pure. Continues a state without its previous controllers, after quorum loss or from a backup.
 //!
-//! Hosts refuse documents that are older than those that they have. The revision therefore becomes higher than any that the former
-//! controllers can reach, also if they come back and write.
+//! Hosts reject documents older than those that they have. The revision therefore jumps past any that the previous
+//! controllers can reach, even if they come back and write.
 
 use stack_model::node::REPORTS_VOLUMES;
 use stack_model::{Milliseconds, NodeId, Timestamp};
@@ -10,16 +10,17 @@ use crate::networks;
 use crate::reconciliation::Reconciliation;
 use crate::state::{ControllerMember, RETURN, State};
 
-/// After a recovery the hosts that are left have this time to report. The lost controllers never do.
+/// How long the remaining hosts have to report after a recovery. The lost controllers never do.
 const RECONNECT: Milliseconds = Milliseconds::from_seconds(15);
 
-/// A revision is at least the time in milliseconds times this. It is more than the sustained rate of changes of any cluster.
+/// The new revision is at least the time in milliseconds times this factor, which exceeds any cluster's sustained rate
+/// of changes.
 const REVISIONS_PER_MILLISECOND: u64 = 16;
 
-/// Lets a state go on with other controllers. Hosts stay members, and so do those of the former controllers, without a vote.
-/// `survivor`: the host that goes on, with its new Raft id. `None`: the next host that is added.
+/// Prepares a state to continue with new controllers. All hosts remain members, including previous controllers, which
+/// lose their vote. `survivor` is the continuing host with its new Raft id; `None` means the next host that is added.
 pub fn go_on_without_controllers(state: &mut State, now: Timestamp, survivor: Option<(NodeId, u64)>) {
-    // Former controllers of an earlier release must be able to join again.
+    // Previous controllers on an older release must be able to rejoin.
     let (backup, reconciles) = (state.revision, survivor.is_none() || state.controllers_know(REPORTS_VOLUMES));
     state.time = state.time.max(now);
     state.revision = (state.revision + 1).max(now.0.saturating_mul(REVISIONS_PER_MILLISECOND));
@@ -38,7 +39,7 @@ pub fn go_on_without_controllers(state: &mut State, now: Timestamp, survivor: Op
     if reconciles {
         let until = Some(state.time + if survivor.is_some() { RECONNECT } else { RETURN });
         let pending = state.nodes.keys().copied().collect();
-        // A backup that was made during a reconciliation lacks what the hosts of that one knew.
+        // A backup taken during a reconciliation lacks what that reconciliation's hosts knew.
         let backup = state
             .reconciliation
             .as_ref()
@@ -58,7 +59,7 @@ pub fn go_on_without_controllers(state: &mut State, now: Timestamp, survivor: Op
     }
 }
 
-/// Whether a move or promotion has ended, and how, only the disks know.
+/// Cancels moves and promotions, because only the disks show whether and how they finished.
 fn cancel_moves(state: &mut State) {
     let moving = state.volumes.iter().filter(|(_, home)| home.moving.is_some() || home.promotion.is_some());
     for name in moving.map(|(name, _)| name.clone()).collect::<Vec<_>>() {

@@ -1,4 +1,4 @@
-//! Pure. Reasons for refused entries.
+//! Pure. Reasons for rejected entries.
 
 use std::net::IpAddr;
 
@@ -7,345 +7,196 @@ use serde::{Deserialize, Serialize};
 use stack_model::spec::ServiceMode;
 use stack_model::{FileKind, NodeId, Origin, ServiceKey, ServiceName, StackName};
 
-/// Why an entry was refused.
+/// Why an entry was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Rejected {
-    /// Another change came first.
+    /// The object was changed concurrently.
     #[error("update out of sequence: {what} was changed since it was read")]
     OutOfSequence {
-        /// The object, for people.
+        /// A human-readable name of the object.
         what: String,
     },
     /// A cluster needs a controller.
     #[error("`{name}` is the last controller: promote another node first")]
-    LastController {
-        /// Name of the node.
-        name: String,
-    },
-    /// The cluster was already made.
+    LastController { name: String },
     #[error("the cluster is already initialized")]
     AlreadyInitialized,
-    /// The first entry must make the cluster.
+    /// The first entry must initialize the cluster.
     #[error("the cluster is not initialized")]
     NotInitialized,
-    /// Somebody else changed the stack meanwhile.
+    /// The stack was changed concurrently.
     #[error(
         "stack `{stack}` is at revision {present}, not at {expected} as expected: check its current state, then deploy again"
     )]
     Conflict {
-        /// Name of the stack.
         stack: StackName,
-        /// What the caller believed.
         expected: u64,
-        /// What is there; 0 is nothing.
+        /// The current revision; 0 if the stack does not exist.
         present: u64,
     },
     /// The stack belongs to another project whose folder has the same name.
     #[error(
-        "stack `{stack}` was deployed from {present}, and this deploy comes from {origin}: it would end {}",
+        "stack `{stack}` was deployed from {present}, but this deploy comes from {origin}: it would remove or \
+         replace {}",
         services_text(services)
     )]
     OtherProject {
-        /// The name of both.
         stack: StackName,
-        /// The place that the stack was deployed from.
+        /// Where the existing stack was deployed from.
         present: Box<Origin>,
-        /// The place of this deploy.
+        /// Where this deploy comes from.
         origin: Box<Origin>,
-        /// Services that this deploy lacks, or has with another image.
+        /// Services that this deploy lacks, or has with a different image.
         services: Vec<ServiceName>,
     },
-    /// More tasks than controllers can keep.
-    #[error(
-        "service `{service}`: {replicas} replicas are more than the {} that a service can have",
-        ServiceMode::MOST_REPLICAS
-    )]
-    TooManyReplicas {
-        /// The service.
-        service: ServiceKey,
-        /// As asked for.
-        replicas: u32,
-    },
-    /// A text or a number that the controllers do not keep.
+    #[error("service `{service}`: {replicas} replicas exceed the limit of {} per service", ServiceMode::MOST_REPLICAS)]
+    TooManyReplicas { service: ServiceKey, replicas: u32 },
+    /// A string or number exceeds a limit.
     #[error("{what} {limit}")]
     OutOfBounds {
-        /// Of what: `the key of a label`.
+        /// The subject of the message, such as `a label key`.
         what: String,
-        /// The rule: `has at most 253 bytes`.
+        /// The violated rule, such as `must be at most 253 bytes`.
         limit: String,
     },
-    /// A task could not be pinned to what it shall run.
+    /// An image is not pinned to a digest.
     #[error("service `{service}`: image `{image}` has no digest")]
     NoDigest {
-        /// The service.
         service: ServiceKey,
         /// As in the stack file.
         image: String,
     },
-    /// Two services want the same port on the same hosts.
+    /// Two services publish the same port on the same hosts.
     #[error("service `{service}`: port {port} is already published by `{other}`")]
     PortTaken {
-        /// The service.
         service: ServiceKey,
         /// Such as `8080/tcp`.
         port: String,
-        /// Who has it.
+        /// The service that already publishes it.
         other: ServiceKey,
     },
-    /// All ports of the range are given out.
+    /// All ports of the range are allocated.
     #[error("service `{service}`: no free port from {first} to {last} for {target}")]
     NoFreePort {
-        /// The service.
         service: ServiceKey,
-        /// The port in the container.
+        /// The container port.
         target: u16,
         /// The first port of the range.
         first: u16,
-        /// The last one.
+        /// The last port of the range.
         last: u16,
     },
-    /// The cluster keeps no such image.
     #[error("the cluster has no image `{image}`")]
-    UnknownImage {
-        /// Its full name.
-        image: String,
-    },
-    /// An image is removed while a service needs it.
+    UnknownImage { image: String },
+    /// A service still needs the image.
     #[error("image `{image}` is in use by `{service}`")]
-    ImageInUse {
-        /// Its full name.
-        image: String,
-        /// The service.
-        service: ServiceKey,
-    },
-    /// No task ever ran with such a volume.
+    ImageInUse { image: String, service: ServiceKey },
+    /// No task has ever run with this volume.
     #[error("there is no volume `{volume}`")]
-    UnknownClusterVolume {
-        /// Its full name.
-        volume: String,
-    },
-    /// A volume is given up while a task uses it.
-    #[error("volume `{volume}` is in use by `{service}`: stop that first (stack scale {service}=0)")]
-    VolumeInUse {
-        /// Its full name.
-        volume: String,
-        /// Whose task.
-        service: ServiceKey,
-    },
-    /// A volume cannot be moved.
+    UnknownClusterVolume { volume: String },
+    /// A task still uses the volume.
+    #[error("volume `{volume}` is in use by `{service}`: stop it first (stack scale {service}=0)")]
+    VolumeInUse { volume: String, service: ServiceKey },
     #[error("volume `{volume}` cannot be moved: {reason}")]
-    VolumeStays {
-        /// Its full name.
-        volume: String,
-        /// The reason, for people.
-        reason: String,
-    },
-    /// A standby copy cannot take the place of its volume.
+    VolumeStays { volume: String, reason: String },
+    /// A standby copy cannot be promoted.
     #[error("volume `{volume}` cannot be promoted: {reason}")]
-    NoPromotion {
-        /// Its full name.
-        volume: String,
-        /// The reason, for people.
-        reason: String,
-    },
-    /// A mount names a volume that the stack does not declare.
+    NoPromotion { volume: String, reason: String },
     #[error("service `{service}`: volume `{volume}` is not declared by the stack")]
     UnknownVolume {
-        /// The service.
         service: ServiceKey,
-        /// The key.
+        /// The volume's key in the stack.
         volume: String,
     },
-    /// A service names a network that the stack does not declare.
     #[error("service `{service}`: network `{network}` is not declared by the stack")]
     UnknownNetwork {
-        /// The service.
         service: ServiceKey,
-        /// The key.
+        /// The network's key in the stack.
         network: String,
     },
-    /// A network that the stack does not make itself is not there.
+    /// An external network does not exist.
     #[error(
         "there is no network `{network}`, but the stack declares it as external: create it with `stack network create`"
     )]
-    NoExternalNetwork {
-        /// Its full name.
-        network: String,
-    },
-    /// A network of that name is somebody else's.
+    NoExternalNetwork { network: String },
+    /// A network with that name has another owner.
     #[error("network `{network}` belongs to {owner}: give this one another `name`, or share it with `external: true`")]
-    NetworkTaken {
-        /// Its full name.
-        network: String,
-        /// Whose it is.
-        owner: String,
-    },
-    /// It cannot be changed, or removed, while somebody is on it.
+    NetworkTaken { network: String, owner: String },
+    /// A network cannot be changed or removed while tasks are attached.
     #[error("network `{network}` is in use by tasks ({tasks}): remove them before you change its subnets or remove it")]
-    NetworkInUse {
-        /// Its full name.
-        network: String,
-        /// Number of tasks.
-        tasks: usize,
-    },
-    /// Containers that belong to no stack are on it.
-    #[error("network `{network}` has active endpoints: {guests} containers that belong to no stack; remove them first")]
-    NetworkHasGuests {
-        /// Its full name.
-        network: String,
-        /// Number of guests.
-        guests: usize,
-    },
-    /// The subnet that the user gave meets another one.
+    NetworkInUse { network: String, tasks: usize },
+    /// Standalone containers are attached to the network.
+    #[error("network `{network}` has active endpoints: {guests} standalone containers; remove them first")]
+    NetworkHasGuests { network: String, guests: usize },
+    /// The requested subnet overlaps another one.
     #[error("network `{network}`: subnet {subnet} overlaps {whose}: choose another")]
     SubnetTaken {
-        /// The network's full name.
         network: String,
-        /// The subnet.
         subnet: IpNet,
-        /// What it meets.
+        /// A description of what it overlaps.
         whose: String,
     },
-    /// A subnet of the family that the network is without.
-    #[error("network `{network}`: subnet {subnet} is IPv4, and the network has IPv4 disabled: remove one of the two")]
-    SubnetOfNoFamily {
-        /// The network's full name.
-        network: String,
-        /// The subnet.
-        subnet: IpNet,
-    },
-    /// Nobody could be on it.
-    #[error("network `{network}`: subnet {subnet} has no address for a host and a task: choose a larger one")]
-    SubnetTooSmall {
-        /// The network's full name.
-        network: String,
-        /// The subnet.
-        subnet: IpNet,
-    },
-    /// The cluster's pool is used up.
+    /// The subnet's address family is disabled on the network.
+    #[error("network `{network}`: subnet {subnet} is IPv4, but the network has IPv4 disabled: remove one of the two")]
+    SubnetOfNoFamily { network: String, subnet: IpNet },
+    #[error("network `{network}`: subnet {subnet} is too small for a host and a task: choose a larger one")]
+    SubnetTooSmall { network: String, subnet: IpNet },
+    /// The cluster's address pool is exhausted.
     #[error("network `{network}`: no free subnet is left in the cluster's pool: give it one under `ipam`")]
-    NoFreeSubnet {
-        /// The network's full name.
-        network: String,
-    },
-    /// A service cannot have the address that the user gave it.
+    NoFreeSubnet { network: String },
+    /// A service's static address cannot be used.
     #[error("service `{service}`: address {address} cannot be used: {reason}")]
-    AddressRefused {
-        /// The service.
-        service: ServiceKey,
-        /// Its address.
-        address: IpAddr,
-        /// The reason, for people.
-        reason: String,
-    },
-    /// There is none of that name.
+    AddressRefused { service: ServiceKey, address: IpAddr, reason: String },
     #[error("there is no network `{network}`")]
-    UnknownClusterNetwork {
-        /// The network.
-        network: String,
-    },
-    /// What a file of the stack holds was not sent, and is not here.
+    UnknownClusterNetwork { network: String },
+    /// The content of a secret or config was neither sent nor already stored.
     #[error("the content of {kind} `{name}` is missing: deploy the stack file again")]
-    NoContent {
-        /// Its kind.
-        kind: FileKind,
-        /// Its full name.
-        name: String,
-    },
-    /// A file that the stack does not make itself is not there.
+    NoContent { kind: FileKind, name: String },
+    /// An external secret or config does not exist.
     #[error("there is no {kind} `{name}`, but the stack declares it as external: create it with `stack {} create`", kind.command())]
-    NoExternalFile {
-        /// Its kind.
-        kind: FileKind,
-        /// Its name.
-        name: String,
-    },
-    /// A service names a file that the stack does not declare.
+    NoExternalFile { kind: FileKind, name: String },
     #[error("service `{service}`: {kind} `{name}` is not declared by the stack")]
     UnknownFile {
-        /// The service.
         service: ServiceKey,
-        /// Its kind.
         kind: FileKind,
-        /// The key.
+        /// The file's key in the stack.
         name: String,
     },
-    /// There is one of that name.
-    #[error("{kind} `{name}` exists and cannot be changed: use another name")]
-    FileExists {
-        /// Its kind.
-        kind: FileKind,
-        /// Its name.
-        name: String,
-    },
-    /// There is none of that name.
+    #[error("{kind} `{name}` already exists and cannot be changed: use another name")]
+    FileExists { kind: FileKind, name: String },
     #[error("there is no {kind} `{name}` outside of stacks")]
-    UnknownStoredFile {
-        /// Its kind.
-        kind: FileKind,
-        /// Its name.
-        name: String,
-    },
-    /// A stack uses it.
+    UnknownStoredFile { kind: FileKind, name: String },
     #[error("{kind} `{name}` is in use by stack `{stack}`")]
     FileInUse {
-        /// Its kind.
         kind: FileKind,
-        /// Its name.
         name: String,
-        /// Which stack, or the first of several.
+        /// The first stack that uses it.
         stack: StackName,
     },
-    /// There is none of that name.
     #[error("there is no stack `{stack}`")]
-    UnknownStack {
-        /// Name of the stack.
-        stack: StackName,
-    },
-    /// There is none of that name.
+    UnknownStack { stack: StackName },
     #[error("there is no service `{service}`")]
-    UnknownService {
-        /// The service.
-        service: ServiceKey,
-    },
+    UnknownService { service: ServiceKey },
     /// The change would replace running tasks with those of an older definition, or with none.
     #[error(
         "service `{service}` is newer than the restored backup, which lacks its definition: `stack deploy` the current files first, or remove it"
     )]
-    NewerThanBackup {
-        /// The service.
-        service: ServiceKey,
-    },
+    NewerThanBackup { service: ServiceKey },
     /// A global service has one task per node.
     #[error("service `{service}` is global: it has one task on every node and cannot be scaled")]
-    NotReplicated {
-        /// The service.
-        service: ServiceKey,
-    },
-    /// There is none with that id.
+    NotReplicated { service: ServiceKey },
     #[error("there is no node {node}")]
-    UnknownNode {
-        /// Id of the node.
-        node: NodeId,
-    },
-    /// A node that was removed, or a stranger with the same id, may not come back in another role.
-    #[error("node {node} is a member with another role")]
-    RoleMismatch {
-        /// Id of the node.
-        node: NodeId,
-    },
+    UnknownNode { node: NodeId },
+    /// A node id cannot rejoin with a different role.
+    #[error("node {node} is already a member with a different role")]
+    RoleMismatch { node: NodeId },
     /// A node that is up still has tasks.
     #[error("node `{name}` is up and has {tasks} tasks: drain it first, or use --force")]
-    NodeInUse {
-        /// Its name.
-        name: String,
-        /// Number of tasks.
-        tasks: usize,
-    },
+    NodeInUse { name: String, tasks: usize },
 }
 
-/// The first names of a list, and the number of the others.
+/// Formats the first few service names, and the number of remaining ones.
 fn services_text(services: &[ServiceName]) -> String {
     const SHOWN: usize = 5;
     let names: Vec<String> = services.iter().take(SHOWN).map(|name| format!("`{name}`")).collect();
@@ -356,12 +207,13 @@ fn services_text(services: &[ServiceName]) -> String {
 }
 
 impl Rejected {
-    /// The way out, where the reason does not name it.
+    /// A suggested fix, if the message does not include one.
     #[must_use]
     pub const fn hint(&self) -> Option<&'static str> {
         match self {
             Self::OtherProject { .. } => Some(
-                "give this one a name of its own, with `--name` or `name:` in the file; or replace the stack with `--prune`",
+                "give this stack a different name with `--name` or `name:` in the file, or replace the existing \
+                 one with `--prune`",
             ),
             _ => None,
         }

@@ -1,18 +1,18 @@
-//! Pure. What the removal of a node would give up.
+//! Pure. What would be lost by removing a node.
 
 use stack_model::NodeId;
 
 use crate::state::State;
 use crate::{images, inventory, reconciliation, volumes};
 
-/// What exists on one node alone. Without `--force` it must be nothing.
+/// The data that exists only on one node. Removal without `--force` requires it to be empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Loss {
     /// Volumes of deployed services.
     pub volumes: Vec<String>,
-    /// Images with a tag or a service.
+    /// Images that are tagged or used by a service.
     pub images: Vec<String>,
-    /// The cluster was restored, and still waits to hear what the node has.
+    /// The cluster was restored, and the node has not yet reported what it has.
     pub is_unknown: bool,
 }
 

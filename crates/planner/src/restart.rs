@@ -1,4 +1,4 @@
-//! Pure. Restarts services: each task is replaced by one with the same specification. Stops and starts them.
+//! Pure. Stops, starts and restarts services. A restart replaces each task with one that has the same specification.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,7 +10,7 @@ use crate::reconciliation::check_replaceable;
 use crate::rejected::Rejected;
 use crate::state::{Service, State, Update, UpdateState};
 
-/// `before`: services that have had a new version since this revision are left alone.
+/// Restarts services, skipping those that have had a new version since the revision `before`.
 pub(crate) fn restart(
     state: &mut State,
     services: &BTreeSet<ServiceKey>,
@@ -65,7 +65,7 @@ fn check(state: &State, services: &BTreeSet<ServiceKey>) -> Result<(), Rejected>
     }
 }
 
-/// All tasks of a service are outdated from now on.
+/// Marks all tasks of a service as outdated.
 pub(crate) fn begin_round(state: &mut State, key: &ServiceKey, request: Option<&RequestId>) {
     let runs = state.tasks_of(key).any(Task::is_active);
     let (now, revision) = (state.time, state.revision);
@@ -79,7 +79,7 @@ pub(crate) fn begin_round(state: &mut State, key: &ServiceKey, request: Option<&
     }
 }
 
-/// What fails now is no new version: there is nothing to return to.
+/// Clears the rollback target: a failed restart is not caused by a new version.
 fn forget_previous(service: &mut Service) {
     service.previous = None;
     service.previous_task_spec = None;

@@ -1,6 +1,7 @@
-//! Pure. The needs of one service: slots to fill, tasks to replace, stop or forget, and the state of its rollout.
+//! Pure. What one service needs: slots to fill, tasks to replace, stop or delete, and its rollout state.
 //!
-//! Everything is in the state, so a new leader continues. Placement is separate: this file only names the slots.
+//! Everything is in the replicated state, so a new leader can continue. Placement is separate; this module only selects
+//! the slots.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,49 +16,49 @@ use crate::apply::can_roll_back;
 use crate::state::{Service, State, Update, UpdateState};
 use crate::{jobs, reconciliation, schedule, volumes};
 
-/// How many ended tasks of a slot are kept, with their logs.
+/// The number of finished tasks kept per slot, with their logs.
 pub const HISTORY: usize = 5;
-/// The first pause before a rejected task is tried again; it doubles to [`REJECTED_PAUSE_MOST`].
+/// The initial backoff before a rejected task is retried. It doubles up to [`REJECTED_PAUSE_MOST`].
 const REJECTED_PAUSE: Milliseconds = Milliseconds::from_seconds(1);
 const REJECTED_PAUSE_MOST: Milliseconds = Milliseconds::from_seconds(60);
-/// The number of rejections in a row that leads to the longest pause. No more of them are kept.
+/// The number of consecutive rejections that reaches the maximum backoff. No more are kept.
 const REJECTIONS: usize = 7;
 
 /// What one service needs now.
 #[derive(Debug, Default)]
 pub(crate) struct Needs<'a> {
     pub(crate) starts: Vec<Start>,
-    /// At most so many of `starts` are carried out, besides those instead of lost tasks. `None`: all of them.
+    /// The maximum number of `starts` to execute, not counting replacements for lost tasks. `None` means all.
     pub(crate) room: Option<usize>,
-    /// What is replaced as far as the policy allows, once it is known which of `starts` found a place.
+    /// The tasks to replace within the policy's limit, once it is known which `starts` were scheduled.
     pub(crate) turn: Turn<'a>,
     pub(crate) stops: Vec<TaskId>,
-    /// Held tasks whose predecessor has ended.
+    /// Held tasks whose predecessor has stopped.
     pub(crate) launches: Vec<TaskId>,
-    /// Tasks whose nodes cannot fetch their images: they move where another node has them.
+    /// Tasks whose nodes cannot pull their images. They move if another node has them.
     pub(crate) lack_images: Vec<&'a Task>,
-    /// Slots that wait for the node that has their data, and why.
+    /// Slots that wait for the node with their data, each with the reason.
     pub(crate) awaits_data: Vec<(Slot, String)>,
     pub(crate) forgets: Vec<TaskId>,
-    /// The rollout's new standing, where it changes.
+    /// The rollout's new state, if it changes.
     pub(crate) update: Option<Option<Update>>,
-    /// The rollout failed and its spec says to go back.
+    /// Set if the rollout failed and its policy is to roll back.
     pub(crate) roll_back: Option<String>,
     pub(crate) wake_at: Option<Timestamp>,
 }
 
-/// Tasks that are to be replaced, in this order, so many at once as the policy allows.
+/// The tasks to replace, in order, as many at a time as the policy allows.
 #[derive(Debug, Default)]
 pub(crate) struct Turn<'a> {
     pub(crate) candidates: Vec<Candidate<'a>>,
-    /// Slots that are on their way, with all of `starts`.
+    /// The number of slots in transition, including all `starts`.
     in_flux: usize,
     parallelism: usize,
 }
 
 impl Turn<'_> {
-    /// How many may be replaced now. `unplaceable`: so many of the slots to fill found no place, and not because of the
-    /// rollout; they are no reason to leave the others as they are.
+    /// How many tasks may be replaced now. `unplaceable` counts slots that could not be scheduled for reasons unrelated
+    /// to the rollout; they do not hold it up.
     pub(crate) fn budget(&self, unplaceable: usize) -> usize {
         match self.parallelism {
             0 => usize::MAX,
@@ -66,13 +67,13 @@ impl Turn<'_> {
     }
 }
 
-/// A task that is to be replaced.
+/// A task to be replaced.
 #[derive(Debug)]
 pub(crate) struct Candidate<'a> {
     pub(crate) task: &'a Task,
-    /// It must leave its node even if nothing can take its place.
+    /// It must leave its node even if no replacement can be scheduled.
     pub(crate) is_misplaced: bool,
-    /// Nodes that could not run it lately.
+    /// Nodes that recently failed to run it.
     pub(crate) avoid: Vec<NodeId>,
 }
 
@@ -80,11 +81,11 @@ pub(crate) struct Candidate<'a> {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Start {
     pub(crate) slot: Slot,
-    /// The task there whose node is lost; it is given up only if another node can take its place.
+    /// The slot's task on a lost node. It is marked lost only if another node can run its replacement.
     pub(crate) instead_of_lost: Option<TaskId>,
-    /// The rollout itself emptied the slot: while no node can take it, no further slot is emptied.
+    /// The rollout emptied this slot, so it empties no further slots until this one is scheduled.
     pub(crate) holds_up_rollout: bool,
-    /// Nodes that could not run it lately.
+    /// Nodes that recently failed to run it.
     pub(crate) avoid: Vec<NodeId>,
 }
 
@@ -94,32 +95,33 @@ impl Needs<'_> {
     }
 }
 
-/// How the rollout that is under way goes, and how tasks are moved: a rollback has settings of its own where they are given.
+/// The policy for the current rollout and for moving tasks. A rollback uses its own policy if it has one.
 fn policy(service: &Service) -> &UpdatePolicy {
     let rolls_back =
         service.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::RollingBack { .. }));
     service.spec.rollback.as_ref().filter(|_| rolls_back).unwrap_or(&service.spec.update)
 }
 
-/// Whether a new task of the service starts before the old one of its slot ends.
+/// Whether a new task starts before the slot's old task stops.
 pub(crate) fn starts_first(state: &State, service: &Service, old: &Task) -> bool {
     // The new container takes over the anonymous volumes of the old one.
     allows_two(service) && !volumes::has_one_writer(state, service) && old.status.anonymous_volumes.is_empty()
 }
 
-/// Whether `apply` accepts a second task in a slot. Controllers of earlier releases decide the same.
+/// Whether `apply` accepts a second task in a slot. Must match the decision of older controllers.
 pub(crate) fn allows_two(service: &Service) -> bool {
     !service.spec.mode.is_job()
         && schedule::may_start_first(&service.spec)
         && policy(service).order == UpdateOrder::StartFirst
 }
 
-/// Whether all controllers and the node know tasks that are held: a successor is then prepared before a task is stopped.
+/// Whether all controllers and the node support held tasks, so that a successor is prepared before a task is stopped.
 pub(crate) fn prepares(state: &State, node: NodeId) -> bool {
     state.nodes.get(&node).is_some_and(|node| node.description.protocol >= PREPARES) && state.controllers_know(PREPARES)
 }
 
-/// A task that runs what the service wants, by content: a spec that was put back counts. A job runs again for each version.
+/// Whether a task matches the service's spec. Compares content, so a reverted spec matches; a job reruns for each
+/// version.
 #[must_use]
 pub fn is_current(service: &Service, task: &Task) -> bool {
     if service.spec.mode.is_job() {
@@ -153,27 +155,27 @@ pub(crate) fn wanted_slots(state: &State, key: &ServiceKey, service: &Service) -
     }
 }
 
-/// How one slot stands.
+/// The state of one slot.
 enum Standing<'a> {
-    /// Nothing is needed. The task is ready, or has ended and is not started again.
+    /// Nothing to do. The task is ready, or has exited and is not restarted.
     Settled(Option<&'a Task>),
-    /// On its way.
+    /// In transition.
     Busy,
-    /// Its node is down and it cannot go elsewhere.
+    /// Its node is down and it cannot move.
     Away,
-    /// Its task is to be replaced, in its turn.
+    /// Its task is due to be replaced.
     Outdated(&'a Task),
-    /// Its task must leave its node, in its turn.
+    /// Its task is due to leave its node.
     Misplaced(&'a Task),
     /// Its task went down with its node.
     Lost(&'a Task),
-    /// Nobody is there.
+    /// It has no task.
     Empty,
-    /// Nobody is there, and it is too early to try again.
+    /// It has no task and is in backoff until this time.
     Waiting(Timestamp),
 }
 
-/// The tasks of each slot that is wanted or has any, in the order in which they were made.
+/// The tasks of each desired or non-empty slot, in creation order.
 pub(crate) fn tasks_by_slot<'a>(
     state: &'a State,
     key: &ServiceKey,
@@ -282,13 +284,13 @@ pub(crate) fn needs<'a>(state: &'a State, key: &ServiceKey, service: &Service, n
     needs
 }
 
-/// A slot that is not wanted for now: its tasks end, and stay with their logs.
+/// Handles a temporarily unneeded slot: its tasks are stopped and kept with their logs.
 pub(crate) fn rest(service: &Service, tasks: &[&Task], needs: &mut Needs<'_>) {
     forget_history(service, tasks, needs);
     needs.stops.extend(tasks.iter().filter(|task| task.is_active()).map(|task| task.id));
 }
 
-/// A slot that is not wanted: its tasks end and are forgotten.
+/// Handles a slot that is no longer desired: its tasks are stopped and deleted.
 pub(crate) fn retire(state: &State, tasks: &[&Task], needs: &mut Needs<'_>) {
     for task in tasks {
         if task.is_active() {
@@ -297,7 +299,7 @@ pub(crate) fn retire(state: &State, tasks: &[&Task], needs: &mut Needs<'_>) {
         if !schedule::occupies_slot(state, task) {
             needs.forgets.push(task.id);
         } else if state.nodes.get(&task.node).is_none_or(|node| node.readiness == Readiness::Down) {
-            // Its node hears of it when it is back: what is not in its assignment, it removes.
+            // When its node returns, it removes any task that is not in its assignment.
             needs.forgets.push(task.id);
         }
     }
@@ -326,7 +328,7 @@ fn stand<'a>(
     };
     let active: Vec<&'a Task> = tasks.iter().copied().filter(|task| task.is_active()).collect();
     let good = |task: &&&'a Task| is_current(service, task) && fits(task) && !is_down(task.node);
-    // The oldest good one stays where there are several.
+    // If there are several up-to-date tasks, keep the oldest.
     if let Some(keep) = active.iter().find(good).copied() {
         if keep.status.lacks_image && keep.status.phase < Phase::Starting {
             needs.lack_images.push(keep);
@@ -362,12 +364,12 @@ fn stand<'a>(
             let until = last.ended_at.unwrap_or(now) + rejected_pause(service, tasks);
             if until > now { Standing::Waiting(until) } else { Standing::Empty }
         }
-        // It ended and its restart policy lets that stand.
+        // It exited, and its restart policy does not restart it.
         _ => Standing::Settled(None),
     }
 }
 
-/// The task that should run is there and not started yet: the one before it ends once this one could start.
+/// Handles a slot whose new task is held. The predecessor is stopped once the new task is ready to start.
 fn stand_while_held<'a>(state: &State, tasks: &[&'a Task], held: &Task, needs: &mut Needs<'_>) -> Standing<'a> {
     let mut others = tasks.iter().filter(|task| task.id != held.id && schedule::occupies_slot(state, task)).peekable();
     if others.peek().is_none() {
@@ -378,7 +380,7 @@ fn stand_while_held<'a>(state: &State, tasks: &[&'a Task], held: &Task, needs: &
     Standing::Busy
 }
 
-/// The slot has tasks that should run, but none of them is what should run there.
+/// Handles a slot that has active tasks, but none that is up to date and correctly placed.
 fn stand_without_good_one<'a>(
     state: &State,
     service: &Service,
@@ -389,7 +391,7 @@ fn stand_without_good_one<'a>(
     needs: &mut Needs<'_>,
 ) -> Standing<'a> {
     let is_down = |task: &Task| state.nodes.get(&task.node).is_none_or(|node| node.readiness == Readiness::Down);
-    // One of them stays for now: one that can be reached, one that serves, the newest.
+    // Keep one for now, preferring a reachable one, then a ready one, then the newest.
     let incumbent = active.iter().copied().enumerate().max_by_key(|(age, task)| {
         let reachable = !is_down(task);
         (reachable, reachable && task.status.ready, !task.held, *age)
@@ -409,7 +411,7 @@ fn stand_without_good_one<'a>(
         return Standing::Busy;
     }
     let is_misplaced = is_current(service, incumbent);
-    // Its replacement was there already, and ended by itself.
+    // Its replacement was already created and has exited.
     if let Some(last) = tasks.last()
         && last.status.phase.is_terminal()
         && last.desired == DesiredState::Running
@@ -425,14 +427,14 @@ fn stand_without_good_one<'a>(
                 return Standing::Waiting(until);
             }
         } else {
-            // What serves goes on serving; the new one has failed for good.
+            // The new task failed permanently, so the old one keeps serving.
             return Standing::Settled(None);
         }
     }
     if is_misplaced { Standing::Misplaced(incumbent) } else { Standing::Outdated(incumbent) }
 }
 
-/// The rollout stopped what was there, to put the new version in its place.
+/// Whether the rollout stopped the slot's task to make room for the new version.
 fn was_emptied_by_rollout(service: &Service, tasks: &[&Task]) -> bool {
     tasks.last().is_some_and(|last| match last.status.phase {
         Phase::Lost => false,
@@ -441,7 +443,7 @@ fn was_emptied_by_rollout(service: &Service, tasks: &[&Task]) -> bool {
     })
 }
 
-/// How many rejections stand at the end of the slot's history, for the present spec.
+/// The consecutive rejections of the current spec at the end of the slot's history.
 fn rejections<'a, 'b>(service: &'b Service, tasks: &'b [&'a Task]) -> impl Iterator<Item = &'a Task> + 'b {
     tasks.iter().rev().copied().take_while(|task| task.status.phase == Phase::Rejected && is_current(service, task))
 }
@@ -452,8 +454,8 @@ pub(crate) fn rejected_pause(service: &Service, tasks: &[&Task]) -> Milliseconds
     Milliseconds(doubled.min(REJECTED_PAUSE_MOST.0))
 }
 
-/// Nodes that rejected the slot's task, or could not fetch its images, less than a minute ago: others are tried first, and they
-/// again later.
+/// Nodes that rejected the slot's task or failed to pull its images within the last minute. Other nodes are tried
+/// first.
 pub(crate) fn rejecting_nodes(service: &Service, tasks: &[&Task], now: Timestamp) -> Vec<NodeId> {
     let without_image = tasks.iter().copied().filter(|task| task.status.lacks_image && is_current(service, task));
     rejections(service, tasks)
@@ -463,7 +465,7 @@ pub(crate) fn rejecting_nodes(service: &Service, tasks: &[&Task], now: Timestamp
         .collect()
 }
 
-/// Whether the rollout has failed; then nothing further is replaced in this round.
+/// Whether the rollout has failed, in which case this plan replaces nothing more.
 fn judge_rollout(
     state: &State,
     key: &ServiceKey,
@@ -515,7 +517,7 @@ fn judge_rollout(
     }
 }
 
-/// Puts the outdated and misplaced tasks in the order in which they are replaced, if now is the time.
+/// Orders the outdated and misplaced tasks for replacement, if the next batch is due.
 fn take_turns<'a>(
     service: &Service,
     mut candidates: Vec<Candidate<'a>>,
@@ -527,7 +529,7 @@ fn take_turns<'a>(
     let policy = policy(service);
     let is = |state: fn(&UpdateState) -> bool| service.update.as_ref().is_some_and(|update| state(&update.state));
     let paused = is(|state| matches!(state, UpdateState::Paused { .. }));
-    // A new version has the time that it is watched to fail before it replaces more; what is returned to has proved itself.
+    // A new version is monitored for failures before the next batch. A rollback target is already proven.
     let rolling = is(|state| matches!(state, UpdateState::Rolling));
     let pause = if rolling { policy.delay.max(policy.monitor) } else { policy.delay };
     candidates.retain(|candidate| candidate.is_misplaced || !paused);
@@ -543,13 +545,13 @@ fn take_turns<'a>(
         needs.wake(ready + pause);
         return;
     }
-    // Those that do not serve go first: replacing them costs nothing.
+    // Replace tasks that are not ready first, since that costs no availability.
     candidates.sort_by_key(|candidate| (candidate.task.status.ready, candidate.task.slot));
     let parallelism = usize::try_from(policy.parallelism).unwrap_or(usize::MAX);
     needs.turn = Turn { candidates, in_flux, parallelism };
 }
 
-/// Everything is as wanted: the rollout ends once the last task has been ready for the time that it is watched.
+/// Completes a converged rollout once its last task has been ready for the monitor period.
 fn finish_rollout(
     service: &Service,
     failed: bool,
@@ -566,7 +568,7 @@ fn finish_rollout(
         UpdateState::RollingBack { reason } => {
             Some(Update { started_at: update.started_at, state: UpdateState::RolledBack { reason: reason.clone() } })
         }
-        // What failed stays told until the next deploy.
+        // Keep reporting the failure until the next deploy.
         UpdateState::Paused { .. } if failed => return,
         UpdateState::Paused { .. } => None,
         UpdateState::RolledBack { .. } => return,

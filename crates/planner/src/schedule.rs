@@ -35,7 +35,7 @@ impl Refusal {
         format!("{count} of {total} {nodes} {}", self.of(count == 1))
     }
 
-    /// The same of one node or of several, without their number.
+    /// The reason in singular or plural form, without the count.
     fn of(&self, one: bool) -> String {
         let verb = |singular: &str, plural: &str| if one { singular.to_owned() } else { plural.to_owned() };
         match self {
@@ -50,7 +50,7 @@ impl Refusal {
             Self::Port(port) => format!("{} port {port} taken", verb("has", "have")),
             Self::Replicas(limit) => format!("already {} {limit} of its tasks", verb("runs", "run")),
             Self::Encryption(reason) => {
-                format!("cannot be on its encrypted networks ({reason})")
+                format!("cannot join its encrypted networks ({reason})")
             }
             Self::RejectedIt => format!("could not run it and {} tried again later", verb("is", "are")),
         }
@@ -84,7 +84,7 @@ impl fmt::Display for Bytes {
     }
 }
 
-/// Whether two services cannot publish these ports at the same time, wherever their tasks are.
+/// Whether two services' ports conflict regardless of where their tasks run.
 pub(crate) fn exclude(one: &PublishedPort, other: &PublishedPort) -> bool {
     let on_single_hosts = one.mode == PublishMode::Host && other.mode == PublishMode::Host;
     one.published == other.published
@@ -93,7 +93,7 @@ pub(crate) fn exclude(one: &PublishedPort, other: &PublishedPort) -> bool {
         && !on_single_hosts
 }
 
-/// Whether two addresses to publish on have one in common; `None` is every address.
+/// Whether two bind addresses overlap. `None` means all addresses.
 pub(crate) fn overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     match (one, other) {
         (Some(one), Some(other)) => one == other || one.is_unspecified() || other.is_unspecified(),
@@ -101,18 +101,18 @@ pub(crate) fn overlap(one: Option<IpAddr>, other: Option<IpAddr>) -> bool {
     }
 }
 
-/// Whether a new task can start before the old one of its slot ends: two tasks cannot own one host port.
+/// Whether a new task can start before the slot's old task stops. Two tasks cannot own the same host port.
 pub(crate) fn may_start_first(service: &ServiceSpec) -> bool {
     !service.ports.iter().any(|port| port.mode == PublishMode::Host)
 }
 
-/// Whether an update or a rollback of the service starts a new task before the old one of its slot ends.
+/// Whether the service's update or rollback starts a new task before the slot's old task stops.
 pub(crate) fn can_start_first(service: &ServiceSpec) -> bool {
     let first = |policy: &UpdatePolicy| policy.order == UpdateOrder::StartFirst;
     may_start_first(service) && (first(&service.update) || service.rollback.as_ref().is_some_and(first))
 }
 
-/// Whether the task keeps another one out of its slot: something of it may still run on a node that can be asked.
+/// Whether the task blocks its slot because it may still be running on a reachable node.
 pub(crate) fn occupies_slot(state: &State, task: &Task) -> bool {
     if task.status.phase.is_terminal() {
         return false;
@@ -138,7 +138,7 @@ fn matches(node: &Node, constraint: &Constraint) -> bool {
             has(&value) || (value == "controller" && constraint.value.eq_ignore_ascii_case("manager"))
         }
         Some(value) if constraint.attribute == "node.ip" => {
-            // An address, or a network that it is in.
+            // The value is an address or a subnet that contains it.
             let network = constraint.value.parse::<ipnet::IpNet>();
             has(&value) || network.is_ok_and(|network| network.contains(&node.address.ip()))
         }
@@ -167,17 +167,17 @@ fn attribute(node: &Node, attribute: &str) -> Option<String> {
     }
 }
 
-/// A task that is to be placed.
+/// A task to be scheduled.
 #[derive(Clone, Copy)]
 pub(crate) struct Wanted<'a> {
     pub(crate) key: &'a ServiceKey,
     pub(crate) service: &'a ServiceSpec,
     pub(crate) task: &'a TaskSpec,
-    /// The task whose place it takes: that one ends before it starts.
+    /// The task that it replaces, which stops before it starts.
     pub(crate) instead_of: Option<&'a Task>,
 }
 
-/// The first reason why `node`, with `load` on it, cannot take a task; `None`: it can.
+/// The first reason why `node`, with `load` on it, cannot take a task, or `None` if it can.
 pub(crate) fn refusal(state: &State, node: &Node, load: &Load, wanted: Wanted<'_>) -> Option<Refusal> {
     let Wanted { service, task, .. } = wanted;
     if node.readiness == Readiness::Down {
@@ -230,15 +230,15 @@ pub(crate) fn refusal(state: &State, node: &Node, load: &Load, wanted: Wanted<'_
     None
 }
 
-/// The nodes and what is on them, kept up to date while a plan grows.
+/// The scheduler's view of the nodes and their load, updated while a plan is built.
 pub(crate) struct Board<'a> {
     state: &'a State,
     loads: BTreeMap<NodeId, Load>,
-    /// How many addresses of each network this plan takes.
+    /// The number of addresses that this plan allocates on each network.
     taken_addresses: BTreeMap<&'a str, u32>,
-    /// The nodes that run an image, by its digest: they need no registry for it.
+    /// By image digest, the nodes that already run the image and need no pull.
     images: BTreeMap<&'a Digest, BTreeSet<NodeId>>,
-    /// A node with a task that has a volume, by its full name.
+    /// By full volume name, a node with a task that uses the volume.
     shared_volumes: BTreeMap<&'a str, NodeId>,
 }
 
@@ -259,7 +259,7 @@ impl<'a> Board<'a> {
         Self { state, loads, taken_addresses: BTreeMap::new(), images, shared_volumes }
     }
 
-    /// A node where a task would see the writes of another one to their volume.
+    /// A node where the task would share a volume with another task and see its writes.
     pub(crate) fn sharing_node(&self, task: &TaskSpec) -> Option<NodeId> {
         volumes::shareable(task).find_map(|name| self.shared_volumes.get(name).copied())
     }
@@ -279,24 +279,24 @@ impl<'a> Board<'a> {
         digest.and_then(|digest| self.images.get(digest)).is_some_and(|nodes| nodes.contains(&node))
     }
 
-    /// A network of the task that has no address for it.
+    /// Explains which of the task's networks has no address available for it, if any.
     fn full_network(&self, wanted: Wanted<'_>) -> Option<String> {
         wanted.task.networks.keys().find_map(|name| {
             let Some(network) = self.state.networks.get(name) else {
-                return Some(format!("network `{name}` is gone: deploy the stack again"));
+                return Some(format!("network `{name}` no longer exists: deploy the stack again"));
             };
             if let Some(fixed) = network.fixed.get(wanted.key) {
                 let held = network.tasks.values().any(|number| number == fixed);
-                return held.then(|| format!("network `{name}`: the task before still has the fixed address"));
+                return held.then(|| format!("network `{name}`: the previous task still holds the static address"));
             }
             let taken = self.taken_addresses.get(name.as_str()).copied().unwrap_or(0);
-            // One for the task, and one for its host, which may be new there.
+            // One for the task, and one for its host, which may not be attached yet.
             (network.free() < taken + 2)
                 .then(|| format!("network `{name}` has no free address: all {} are taken", network.capacity()))
         })
     }
 
-    /// Why a node cannot take one more task of the service, as the end of a sentence about it.
+    /// Why a node cannot take another task of the service, as a predicate for a message about the node.
     pub(crate) fn trouble(&self, wanted: Wanted<'_>, node: NodeId) -> Option<String> {
         let idle = Load::default();
         let found = self.state.nodes.get(&node)?;
@@ -304,12 +304,12 @@ impl<'a> Board<'a> {
         refusal(self.state, found, load, wanted).map(|refusal| refusal.of(true))
     }
 
-    /// The best node for one more task of the service: the one that has its data, then fewest of its tasks in the spread
-    /// groups, then fewest of its tasks, then one that has the image, then fewest tasks. `only`: no other node will do.
-    /// `avoid`: not these. `home`: the node that has the task's volumes.
+    /// The best node for another task of the service. Ranks by having its data, fewest of its tasks in the spread
+    /// groups, fewest of its tasks, having the image, and fewest tasks overall. `only` restricts the choice to one
+    /// node, `avoid` excludes nodes, and `home` is the node with the task's volumes.
     ///
     /// # Errors
-    /// No node fits: why, with counts.
+    /// Explains, with counts, why no node fits.
     pub(crate) fn choose(
         &self,
         wanted: Wanted<'_>,
@@ -352,7 +352,7 @@ impl<'a> Board<'a> {
             let mut rank = vec![u32::from(home.is_some_and(|home| home != node.id))];
             rank.extend(groups.iter().map(|(name, groups)| groups.get(&attribute(node, name)).copied().unwrap_or(0)));
             let lacks_image = u32::from(!self.has_image(node.id, wanted.task));
-            // Where a node could not run it, the image may be what is missing.
+            // If a node failed to run it, the image may be the cause, so prefer nodes that have it.
             rank.push(if avoid.is_empty() { 0 } else { lacks_image });
             rank.push(of_service(node));
             rank.push(lacks_image);
@@ -363,7 +363,7 @@ impl<'a> Board<'a> {
         }
         best.map(|(_, node)| node).ok_or_else(|| {
             if count == 0 {
-                return "the cluster has no node".to_owned();
+                return "the cluster has no nodes".to_owned();
             }
             let reasons: Vec<String> = refusals.iter().map(|(refusal, nodes)| refusal.text(*nodes, count)).collect();
             format!("no node fits: {}", reasons.join(", "))

@@ -1,7 +1,7 @@
-//! Pure. Standby copies: where they belong, what becomes of the others, and their promotion.
+//! Pure. Standby copies: their placement, cleanup and promotion.
 //!
-//! The state has no record of a copy besides the report of its host. A complete copy is deleted only while its volumes are on a host
-//! that is up.
+//! The only record of a copy in the state is its host's report. A complete copy is deleted only while its volumes are
+//! on a host that is up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,19 +19,19 @@ use crate::{inventory, reconciliation, schedule, volumes};
 /// A copy is overdue when it is this much older than three intervals.
 const GRACE: Milliseconds = Milliseconds::from_seconds(60);
 
-/// A promotion that the host of the copy has not carried out yet.
+/// A promotion that the copy's host has not executed yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Promotion {
     /// The name of the copy.
     pub copy: String,
-    /// The revision of the command. The volumes get it.
+    /// The revision of the command, which becomes the volumes' generation.
     pub generation: u64,
 }
 
-/// The volumes that are copied at one moment, because their tasks need them together.
+/// Volumes that are copied at the same instant, because their tasks need them together.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Group {
-    /// The first of the volumes. It names the copy.
+    /// The name of the first volume, which also names the copy.
     pub name: String,
     /// Their full names.
     pub volumes: BTreeSet<String>,
@@ -44,35 +44,29 @@ pub struct Group {
 /// A complete copy of a volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Found<'a> {
-    /// Its host.
     pub node: NodeId,
-    /// Its name.
     pub name: &'a str,
-    /// It has every write before this time.
+    /// The copy contains every write before this time.
     pub taken_at: Timestamp,
-    /// As reported.
     pub copy: &'a StandbyCopy,
 }
 
-/// Work for the leader. It lasts as long as the state asks for it.
+/// Work for the leader, which continues for as long as the state requires it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StandbyStep {
-    /// Update a copy by its interval.
+    /// Update a copy at its interval.
     Update {
-        /// The volumes.
         group: Group,
         /// The host of the copy.
         target: NodeId,
     },
-    /// End a copy that is not wanted.
+    /// Release a copy that is no longer needed.
     Release {
-        /// Its host.
         node: NodeId,
-        /// Its name.
         name: String,
-        /// As reported. The host keeps one that has changed since.
+        /// The copy as reported. The host keeps it if it has changed since.
         copy: StandbyCopy,
-        /// It may be the last copy of its data, and becomes ordinary volumes.
+        /// It may be the last copy of its data, so convert it to ordinary volumes.
         keep_data: bool,
     },
 }
@@ -117,7 +111,7 @@ fn with_siblings(state: &State, name: &str, source: NodeId) -> BTreeSet<String> 
     all
 }
 
-/// All volumes that shall have a standby copy, and can.
+/// All volumes that should and can have a standby copy.
 #[must_use]
 pub fn groups(state: &State) -> Vec<Group> {
     let mut groups: BTreeMap<String, Group> = BTreeMap::new();
@@ -133,7 +127,7 @@ pub fn groups(state: &State) -> Vec<Group> {
     groups.into_values().collect()
 }
 
-/// A volume of the same name with another id has other data.
+/// Whether a copy is of the recorded volume. The same name with a different id is different data.
 fn is_of_record(state: &State, name: &str, copied: &VolumeIdentity) -> bool {
     state.volumes.get(name).is_some_and(|home| {
         home.identities.get(&home.last).is_none_or(|expected| expected.id.is_none() || expected.id == copied.id)
@@ -149,7 +143,7 @@ pub fn copies<'a>(state: &'a State, volume: &'a str) -> impl Iterator<Item = Fou
     })
 }
 
-/// The newest complete copy on a host that is up, or else on another one.
+/// The newest complete copy, preferring hosts that are up.
 #[must_use]
 pub fn newest<'a>(state: &'a State, volume: &'a str) -> Option<Found<'a>> {
     copies(state, volume).max_by_key(|found| (state.is_up(found.node), found.taken_at))
@@ -162,14 +156,14 @@ impl Group {
         state.standbys.get(&node)?.get(&self.name)
     }
 
-    /// The host for the copy. It stays the same as long as it is usable, also during a reboot.
+    /// The host for the copy. It stays the same as long as it is usable, even across a reboot.
     ///
     /// # Errors
-    /// The reason, for people, why there is none.
+    /// Returns a human-readable reason if there is none.
     pub fn target(&self, state: &State, now: Timestamp) -> Result<NodeId, &'static str> {
         let knows = |node: &Node| node.description.protocol >= COPIES_BLOCKS;
         if !state.controllers_know(COPIES_BLOCKS) || !state.nodes.get(&self.source).is_some_and(knows) {
-            return Err("its host or a controller has an earlier release");
+            return Err("its host or a controller runs an older release");
         }
         let services: Vec<_> = self.volumes.iter().flat_map(|name| volumes::services(state, name)).collect();
         let is_usable = |node: &&Node| {
@@ -181,7 +175,7 @@ impl Group {
             let may_run = || services.iter().all(|(_, service, _)| schedule::matches_constraints(node, &service.spec));
             node.id != self.source && knows(node) && is_available && may_run()
         };
-        // The hash spreads the groups over the hosts, and does not change while a first round begins.
+        // The hash spreads the groups over the hosts, and is stable while a first round starts.
         let rank = |node: &&Node| {
             let taken_at = self.copy_on(state, node.id).map(|copy| copy.taken_at);
             (taken_at, Digest::of(format!("{} {}", self.name, node.id).as_bytes()))
@@ -190,7 +184,7 @@ impl Group {
         best.map(|node| node.id).ok_or("no other host is active and matches the placement constraints of its services")
     }
 
-    /// Why the copy is not as it should be, for people.
+    /// A human-readable description of the copy's problem, if any.
     #[must_use]
     pub fn problem(&self, state: &State, now: Timestamp) -> Option<String> {
         let target = match self.target(state, now) {
@@ -203,12 +197,12 @@ impl Group {
         state.volumes.get(&self.name).and_then(|home| home.standby_problem.clone()).or_else(|| {
             let age = now.since(self.copy_on(state, target)?.taken_at?);
             let limit = Milliseconds(self.spec.every.0.saturating_mul(3).saturating_add(GRACE.0));
-            (age > limit).then(|| format!("it is {age} old, and should be updated every {}", self.spec.every))
+            (age > limit).then(|| format!("it is {age} old, but should be updated every {}", self.spec.every))
         })
     }
 }
 
-/// Each volume that shall have a standby copy, with its problem.
+/// Each volume that should have a standby copy, with its problem, if any.
 #[must_use]
 pub fn status(state: &State, now: Timestamp) -> BTreeMap<String, Option<String>> {
     let unusable = |name: &str| match state.volumes.get(name).map_or(0, |home| home.nodes().len()) {
@@ -274,10 +268,10 @@ pub fn steps(state: &State, now: Timestamp) -> Vec<StandbyStep> {
     steps
 }
 
-/// The copy that a promotion would take: that of `node`, or the newest.
+/// The copy that a promotion would use: the one on `node`, or the newest.
 ///
 /// # Errors
-/// When the volume needs no promotion, or has no usable copy.
+/// Fails if the volume needs no promotion, or has no usable copy.
 pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> Result<Found<'a>, Rejected> {
     let refused = |reason: String| Err(Rejected::NoPromotion { volume: name.to_owned(), reason });
     let Some(home) = state.volumes.get(name) else {
@@ -288,10 +282,11 @@ pub fn promotable<'a>(state: &'a State, name: &'a str, node: Option<NodeId>) -> 
     }
     if let Some(up) = home.nodes().into_iter().find(|up| state.is_up(*up) && !inventory::is_missing(state, name, *up)) {
         let (up, target) = (node_name(state, up), newest(state, name).map(|found| node_name(state, found.node)));
-        let remedy =
-            target.map(|target| format!(" `stack volume move {name} --to {target}` loses none.")).unwrap_or_default();
+        let remedy = target
+            .map(|target| format!(" `stack volume move {name} --to {target}` loses no data."))
+            .unwrap_or_default();
         return refused(format!(
-            "{up} is up and has all of its data.{remedy} A lost host counts as down after some seconds"
+            "{up} is up and has all of its data.{remedy} A lost host is marked down after a few seconds"
         ));
     }
     let candidates = copies(state, name).filter(|found| node.is_none_or(|node| found.node == node));
@@ -323,10 +318,10 @@ pub fn promoted<'a>(state: &State, name: &str, found: &Found<'a>) -> Vec<&'a str
     found.copy.volumes.iter().filter(is_lost_too).map(|(name, _)| name.as_str()).collect()
 }
 
-/// The copy of `node` counts from now on.
+/// Makes the copy on `node` authoritative.
 pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(), Rejected> {
     let found = promotable(state, name, Some(node))?;
-    // The command may be repeated before the node has reported its result. Its copy is gone then.
+    // The command may be repeated before the node has reported the result, when its copy no longer exists.
     let expected = state.volumes.get(name).and_then(|home| home.identities.get(&node));
     let repeated = expected.filter(|expected| expected.id.is_none() && expected.generation > 0);
     let (copy, generation) = (found.name.to_owned(), repeated.map_or(state.revision, |expected| expected.generation));
@@ -350,7 +345,7 @@ pub(crate) fn promote(state: &mut State, name: &str, node: NodeId) -> Result<(),
     Ok(())
 }
 
-/// The volumes that one command has promoted, and whose host has not confirmed it.
+/// The volumes that one command promoted and that their host has not confirmed yet.
 #[must_use]
 pub fn of_promotion(state: &State, generation: u64) -> BTreeSet<String> {
     let pending = state.volumes.iter().filter_map(|(name, home)| Some((name, home.promotion.as_ref()?)));

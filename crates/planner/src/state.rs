@@ -24,44 +24,42 @@ use crate::networks::Network;
 use crate::reconciliation::Reconciliation;
 use crate::volumes::VolumeHome;
 
-/// Hosts of a restored cluster that do not join again in this time are lost.
+/// Hosts of a restored cluster that do not rejoin within this time are considered lost.
 pub const RETURN: Milliseconds = Milliseconds::from_seconds(600);
 
-/// All that the controllers agree on.
+/// The replicated state of the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(from = "StoredState", into = "StoredState")]
 pub struct State {
-    /// The number of entries applied so far; the log's index of the last one.
+    /// The number of entries applied so far, which is the log index of the last one.
     pub revision: u64,
-    /// The time of the last entry; never goes back.
+    /// The time of the last entry; never decreases.
     pub time: Timestamp,
-    /// Who the cluster is; `None` before the first entry of a new cluster.
+    /// `None` before the first entry of a new cluster.
     pub identity: Option<ClusterIdentity>,
-    /// The hosts.
     pub nodes: OrdMap<NodeId, Node>,
-    /// Which hosts are controllers, and who they are to Raft.
+    /// The hosts that are controllers, with their Raft ids.
     pub controllers: OrdMap<NodeId, ControllerMember>,
-    /// What users want.
+    /// The desired state, as deployed by users.
     pub stacks: OrdMap<StackName, Stack>,
-    /// The services of all stacks, with what the planner keeps for each.
+    /// The services of all stacks, with their planner state.
     pub services: OrdMap<ServiceKey, Service>,
-    /// What was decided.
     pub tasks: OrdMap<TaskId, Task>,
     /// The generation of each node's assignment: the revision that last changed it.
     pub generations: OrdMap<NodeId, u64>,
-    /// For the hosts that pull, by the registry's host and port.
+    /// Pull credentials, by registry host and port.
     pub registry_credentials: OrdMap<String, RegistryCredential>,
-    /// The networks between hosts, by full name.
+    /// The overlay networks, by full name.
     pub networks: OrdMap<String, Network>,
-    /// What secrets and configs hold, as long as anything names it.
+    /// The contents of secrets and configs, kept while they are referenced.
     pub contents: OrdMap<ContentId, Content>,
-    /// The secrets that were made by hand, by name.
+    /// Manually created secrets, by name.
     pub secrets: OrdMap<String, StoredFile>,
-    /// The configs that were made by hand, by name.
+    /// Manually created configs, by name.
     pub configs: OrdMap<String, StoredFile>,
-    /// The last word of each host about its guests on networks between hosts.
+    /// The position of each host's latest declaration of standalone containers.
     pub said: OrdMap<NodeId, Said>,
-    /// The nodes that have the data of volumes, by the volume's full name. Kept when a stack is removed, as the volumes are.
+    /// The nodes with each volume's data, by full name. Like the volumes, these records outlive their stack.
     pub volumes: OrdMap<String, VolumeHome>,
     /// The volumes that each node has reported, by name.
     pub inventories: OrdMap<NodeId, OrdMap<String, VolumeCopy>>,
@@ -69,15 +67,15 @@ pub struct State {
     pub standbys: OrdMap<NodeId, BTreeMap<String, StandbyCopy>>,
     /// The last scheduled backup of the cluster on each controller.
     pub cluster_backups: OrdMap<NodeId, LastBackup>,
-    /// After a restore or recovery, until all hosts have reported.
+    /// Set after a restore or recovery, until all hosts have reported.
     pub reconciliation: Option<Reconciliation>,
-    /// The images that the cluster keeps itself.
+    /// The images stored in the cluster itself.
     pub images: Images,
-    /// The highest VXLAN network identifier of a network that was removed: it is not given to another one soon.
+    /// The highest VNI of any removed network, so that it is not reused soon.
     pub last_vni: u32,
-    /// The restore of a backup. Its hosts have [`RETURN`] to join again before they count as lost.
+    /// When a backup was restored. Its hosts have [`RETURN`] to rejoin before they count as lost.
     pub restored_at: Option<Timestamp>,
-    /// The answers to the last proposals, for those that are in the log twice.
+    /// The results of recent proposals, for deduplication.
     pub(crate) answers: Answers,
     /// Index over `tasks`.
     tasks_of_service: OrdMap<ServiceKey, OrdSet<(Slot, TaskId)>>,
@@ -89,79 +87,76 @@ pub struct State {
     pub(crate) service_ids: OrdMap<String, ServiceKey>,
 }
 
-/// A secret or config that was made by hand.
+/// A manually created secret or config.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredFile {
-    /// What it holds.
     pub content: ContentId,
-    /// Its labels.
     pub labels: BTreeMap<String, String>,
-    /// When that was.
     pub created_at: Timestamp,
     /// The last change of its labels.
     #[serde(default, skip_serializing_if = "Stamp::is_unknown")]
     pub stamp: Stamp,
 }
 
-/// A controller, as Raft knows it.
+/// A controller's Raft identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ControllerMember {
-    /// Random, never used again after a wipe.
+    /// Random, and never reused after a wipe.
     pub raft_id: u64,
 }
 
-/// One stack.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Stack {
     /// As the user wrote it, with digests filled in.
     pub spec: Arc<StackSpec>,
-    /// The place that it was last deployed from; `None`: no client has said so.
+    /// Where it was last deployed from. `None` if no client has sent that.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin: Option<Origin>,
-    /// The revision that last changed the spec: what a deploy may expect to replace.
+    /// The revision that last changed the spec. A deploy's expected revision is compared with it.
     pub revision: u64,
     /// When it was first deployed.
     pub created_at: Timestamp,
     /// When its spec last changed.
     pub updated_at: Timestamp,
-    /// It is being removed: its tasks end, then it vanishes.
+    /// It is being removed: its tasks stop, then it is deleted.
     pub removing: bool,
-    /// Its last versions, the oldest first. The last one is the present one.
+    /// Its recent versions, oldest first. The last one is current.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub versions: Vec<Version>,
 }
 
-/// One service, with what the planner keeps for it.
+/// A service and its planner state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Service {
-    /// What the user wants; every published port is filled in.
+    /// The desired spec, with every published port allocated.
     pub spec: Arc<ServiceSpec>,
     /// What its tasks run, derived from `spec` and the stack.
     pub task_spec: Arc<TaskSpec>,
     /// The revision that last changed `task_spec`.
     pub version: u64,
-    /// What to return to when an update fails.
+    /// The rollback target for a failed update.
     pub previous: Option<Arc<ServiceSpec>>,
-    /// What its tasks ran: the stack may no longer have the volumes and networks that it was derived from.
+    /// The task spec of `previous`, stored because the stack may no longer have the volumes and networks that it was
+    /// derived from.
     #[serde(default)]
     pub previous_task_spec: Option<Arc<TaskSpec>>,
-    /// The rollout that is under way, or how the last one ended badly.
+    /// The rollout in progress, or the failure of the last one.
     pub update: Option<Update>,
-    /// It left the stack file: its tasks end, then it vanishes.
+    /// It was removed from the stack file: its tasks stop, then it is deleted.
     pub removing: bool,
     /// The user stopped it: it has no tasks until it is started or deployed.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopped: bool,
-    /// No task of this version is started yet: services that it needs are not there. Set by a deploy, lifted by the
-    /// leader's plan, once for each version.
+    /// This version starts no tasks yet because its dependencies are not met. Set by a deploy and cleared by the
+    /// leader's plan, once per version.
     #[serde(default)]
     pub waits: bool,
-    /// The user's request that last changed it.
+    /// The user request that last changed it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request: Option<RequestId>,
-    /// Slots that no node can take now, and why. Written by the leader's plan.
+    /// Slots that cannot be scheduled now, and why. Set by the leader's plan.
     pub unplaced: Option<Unplaced>,
-    /// Its last change. `None`: an earlier release made that.
+    /// Its last change. `None` if an older release made it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub record: Option<ServiceRecord>,
 }
@@ -190,12 +185,12 @@ impl Service {
 pub struct ServiceRecord {
     /// The first deploy of the service.
     pub created_at: Timestamp,
-    /// The change, also one that replaced no task.
+    /// The last change, even one that replaced no task.
     pub stamp: Stamp,
     /// The specification before a change that replaced no task, such as scaling. For other changes see [`Service::previous`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub former: Option<Arc<ServiceSpec>>,
-    /// Start and end of its rollout, after the end.
+    /// The start and end time of its rollout, once that has finished.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollout: Option<(Timestamp, Timestamp)>,
 }
@@ -203,49 +198,37 @@ pub struct ServiceRecord {
 /// The rollout of a changed spec.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Update {
-    /// When it began.
     pub started_at: Timestamp,
-    /// How it stands.
     pub state: UpdateState,
 }
 
-/// How a rollout stands.
+/// The state of a rollout.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum UpdateState {
     /// Tasks are being replaced.
     Rolling,
-    /// Tasks are being returned to the previous spec.
-    RollingBack {
-        /// The reason, for people.
-        reason: String,
-    },
-    /// Too much failed; nothing further is replaced until the next deploy.
-    Paused {
-        /// The reason, for people.
-        reason: String,
-    },
-    /// The previous spec is back.
-    RolledBack {
-        /// The reason, for people.
-        reason: String,
-    },
+    /// Tasks are being rolled back to the previous spec.
+    RollingBack { reason: String },
+    /// Too many tasks failed; no more are replaced until the next deploy.
+    Paused { reason: String },
+    /// The previous spec has been restored.
+    RolledBack { reason: String },
 }
 
 impl Update {
-    /// The spec that is being rolled out has not shown yet that it works.
+    /// Whether the spec being rolled out is not yet known to work.
     #[must_use]
     pub const fn is_unproved(&self) -> bool {
         matches!(self.state, UpdateState::Rolling | UpdateState::Paused { .. })
     }
 }
 
-/// Slots that no node can take.
+/// Slots that cannot be scheduled.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unplaced {
-    /// The number.
     pub count: u32,
-    /// Why, with counts: `no node fits: 1 of 3 is down, 2 of 3 lack 4.0 GiB of memory`.
+    /// The reason, with counts: `no node fits: 1 of 3 is down, 2 of 3 lack 4.0 GiB of memory`.
     pub reason: String,
 }
 
@@ -254,7 +237,7 @@ impl State {
     #[must_use]
     pub fn registry_credential(&self, reference: &str) -> Option<&RegistryCredential> {
         let registry = registry_of(reference);
-        // Older releases kept the address of a login as it was typed.
+        // Older releases stored a login's address exactly as it was typed.
         let as_typed = || {
             let mut all = self.registry_credentials.iter();
             all.find(|(address, _)| registry_name(address) == registry).map(|(_, credential)| credential)
@@ -262,7 +245,7 @@ impl State {
         self.registry_credentials.get(registry).or_else(as_typed)
     }
 
-    /// The secrets or configs that were made by hand.
+    /// The manually created secrets or configs.
     #[must_use]
     pub const fn files(&self, kind: FileKind) -> &OrdMap<String, StoredFile> {
         match kind {
@@ -278,13 +261,13 @@ impl State {
         }
     }
 
-    /// Whether hosts that have not joined again since a restore are waited for.
+    /// Whether the cluster is still waiting for hosts to rejoin after a restore.
     #[must_use]
     pub fn awaits_hosts(&self, now: Timestamp) -> bool {
         self.restored_at.is_some_and(|restored| now < restored + RETURN)
     }
 
-    /// Whether a node is known to be up. The readiness in a backup says nothing of now.
+    /// Whether a node is known to be up. Readiness restored from a backup is stale and does not count.
     #[must_use]
     pub fn is_up(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready) && !self.is_pending(node)
@@ -302,15 +285,15 @@ impl State {
             && self.stacks.get(&key.stack).is_some_and(|stack| !stack.spec.services.contains_key(&key.service))
     }
 
-    /// Whether every controller is of a release with at least this [`stack_model::NodeDescription::protocol`]. An older one
-    /// stops at a command that it cannot read.
+    /// Whether every controller supports at least this [`stack_model::NodeDescription::protocol`]. An older one halts
+    /// at a command that it cannot parse.
     #[must_use]
     pub fn controllers_know(&self, protocol: u32) -> bool {
         let knows = |id: &NodeId| self.nodes.get(id).is_some_and(|node| node.description.protocol >= protocol);
         self.controllers.keys().all(knows)
     }
 
-    /// The services whose [`ServiceKey::docker_id`] starts with a text.
+    /// The services whose [`ServiceKey::docker_id`] starts with `prefix`.
     pub fn services_by_id<'a>(&'a self, prefix: &str) -> impl Iterator<Item = (&'a ServiceKey, &'a Service)> {
         let ids = self.service_ids.range(prefix.to_owned()..).take_while(move |(id, _)| id.starts_with(prefix));
         ids.filter_map(|(_, key)| self.services.get_key_value(key))
@@ -333,7 +316,7 @@ impl State {
         self.tasks_of_node.get(&node).into_iter().flatten().filter_map(|id| self.tasks.get(id))
     }
 
-    /// The tasks that shall end and wait until nobody sends them anything new.
+    /// The tasks that should stop and are waiting until no host sends them new connections.
     pub fn draining(&self) -> impl Iterator<Item = &Task> {
         self.draining.iter().filter_map(|id| self.tasks.get(id))
     }
@@ -462,7 +445,7 @@ impl From<StoredState> for State {
             ..Self::default()
         };
         for mut task in stored.tasks {
-            // Tasks of one version share one spec in memory, as they did before they were written.
+            // Restore the in-memory sharing of one spec among the tasks of a version.
             if let Some(service) = state.services.get(&task.service)
                 && service.task_spec == task.spec
             {

@@ -1,28 +1,29 @@
-//! Pure. The status of a service, for people and waiting deploys.
+//! Pure. The status of a service, for display and for deploys that wait.
 
 use stack_model::{Phase, Readiness, ServiceKey, Slot};
 
 use crate::rollout::{is_current, wanted_slots};
 use crate::state::{Service, State, UpdateState};
 
-/// How a service stands.
+/// The task counts of a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServiceStatus {
     /// How many slots should be filled.
     pub desired: u32,
-    /// How many slots have a task that is ready, of whichever version.
+    /// The number of slots with a ready task of any version.
     pub ready: u32,
-    /// How many slots have a ready task of the present version, or one that ended well by itself. Only the latter, for a job.
+    /// The number of slots whose task of the current version is ready or has completed successfully. For a job, only
+    /// the latter.
     pub updated: u32,
-    /// How many slots have a task of the present version that ended well by itself.
+    /// The number of slots whose task of the current version has completed successfully.
     pub completed: u32,
-    /// How many slots have ended by themselves in failure.
+    /// The number of slots whose task has failed.
     pub failed: u32,
-    /// Nothing is under way any more and every slot is as wanted.
+    /// Nothing is in progress and every slot is in its desired state.
     pub converged: bool,
 }
 
-/// How the service `key` stands; `None`: there is none.
+/// The status of the service `key`, or `None` if it does not exist.
 #[must_use]
 pub fn service_status(state: &State, key: &ServiceKey) -> Option<ServiceStatus> {
     let service = state.services.get(key)?;
@@ -31,7 +32,7 @@ pub fn service_status(state: &State, key: &ServiceKey) -> Option<ServiceStatus> 
 
 fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatus {
     let is_down = |node| state.nodes.get(&node).is_none_or(|node| node.readiness == Readiness::Down);
-    // A node that is down is not waited for: a global service has its task there when the node is back.
+    // Do not wait for a node that is down: a global service's task starts there when it returns.
     let mut wanted = wanted_slots(state, key, service);
     wanted.retain(|slot| !matches!(slot, Slot::Node(node) if is_down(*node)));
     let mut status = ServiceStatus {
@@ -52,7 +53,7 @@ fn status_of(state: &State, key: &ServiceKey, service: &Service) -> ServiceStatu
         for task in state.tasks_in(key, *slot) {
             let current = is_current(service, task);
             if task.is_active() {
-                // What a lost node last said is no longer so, nor is what a backup says.
+                // Statuses from a lost node or from a backup are stale.
                 let serves = task.status.ready && state.is_up(task.node);
                 ready |= serves;
                 updated |= serves && current && !is_job;

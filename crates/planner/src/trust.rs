@@ -6,19 +6,20 @@ use stack_model::{Reference, Timestamp, registry_name};
 use crate::images;
 use crate::state::State;
 
-/// Images that run only with a signature by this key.
+/// Requires matching images to be signed by this key.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct TrustRule {
     /// The public key, PEM.
     pub key: String,
-    /// Patterns of repositories, spelt as in a stack file (`team/*`); `*` stands for any characters. Empty: all images.
+    /// Repository patterns, written as in a stack file (`team/*`); `*` matches any characters. Empty matches all
+    /// images.
     pub images: Vec<String>,
-    /// When it was made.
     pub created_at: Timestamp,
 }
 
-/// The rules for an image, by their names. One of their keys must have signed it. Empty: it needs no signature.
+/// The rules that cover an image, with their names. One of their keys must have signed it; if there are none, it needs
+/// no signature.
 #[must_use]
 pub fn rules_for<'a>(state: &'a State, name: &str) -> Vec<(&'a str, &'a TrustRule)> {
     let names = spellings(state, name);
@@ -29,10 +30,10 @@ pub fn rules_for<'a>(state: &'a State, name: &str) -> Vec<(&'a str, &'a TrustRul
     rules.map(|(rule_name, rule)| (rule_name.as_str(), rule)).collect()
 }
 
-/// Refuses a pattern that matches no image, or only some tags: the same image could run by its digest.
+/// Rejects a pattern that matches no image, or only some tags, since the same image could then run by digest.
 ///
 /// # Errors
-/// The reason and the remedy.
+/// Returns the reason and a suggested fix.
 pub fn check_pattern(pattern: &str) -> Result<(), String> {
     let repository = repository(pattern);
     // `*` can stand for a part of a name, of a port, or for several components.
@@ -42,7 +43,7 @@ pub fn check_pattern(pattern: &str) -> Result<(), String> {
     }
     if !matches!(&pattern[repository.len()..], "" | ":*" | "@*") {
         return Err(format!(
-            "`{pattern}` has a tag or digest, and a rule covers whole repositories: write `{repository}`"
+            "`{pattern}` has a tag or digest, but a rule covers whole repositories: write `{repository}`"
         ));
     }
     if !pattern.contains(['/', '*']) && repository.contains('.') {
@@ -53,14 +54,14 @@ pub fn check_pattern(pattern: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// Without a tag or digest.
+/// Strips the tag or digest.
 fn repository(name: &str) -> &str {
     let name = name.split('@').next().unwrap_or(name);
     let is_port = |rest: &str| rest.contains('/') || !name.contains('/') && rest.ends_with('*') && name.contains('.');
     name.rsplit_once(':').filter(|(_, rest)| !is_port(rest)).map_or(name, |(repository, _)| repository)
 }
 
-/// A name or pattern as it is written, and in full. Stored rules are compared this way, too.
+/// A name or pattern both as written and fully qualified. Stored rules are compared the same way.
 fn spellings(state: &State, text: &str) -> [String; 2] {
     let written = repository(text);
     let own =
@@ -74,7 +75,7 @@ fn spellings(state: &State, text: &str) -> [String; 2] {
     [written.to_owned(), format!("{registry}/{}{path}", if is_official { "library/" } else { "" })]
 }
 
-/// Whether a text fits a pattern in which `*` stands for any characters.
+/// Whether a string matches a pattern in which `*` stands for any characters.
 fn matches(pattern: &str, text: &str) -> bool {
     let mut parts = pattern.split('*');
     let Some(mut rest) = text.strip_prefix(parts.next().unwrap_or_default()) else { return false };
@@ -117,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_cover_names_as_a_whole() {
+    fn patterns_match_whole_names() {
         for (pattern, name, fits) in [
             ("docker.io/team/app", "docker.io/team/app", true),
             ("docker.io/team/app", "docker.io/team/app2", false),

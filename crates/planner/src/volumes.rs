@@ -1,5 +1,5 @@
-//! Pure. The nodes with the data of volumes. A named volume is a directory of one node. The only task of a service runs there or
-//! nowhere, so it never finds an empty volume. One of several replicas returns there if possible.
+//! Pure. Tracks which nodes have each volume's data. A named volume is a directory on one node. A single-replica
+//! service runs only there, so it never finds an empty volume. One of several replicas returns there if possible.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -21,36 +21,36 @@ use crate::{inventory, schedule};
 /// The nodes that have the data of one volume.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VolumeHome {
-    /// The node that ran a task with it last.
+    /// The node that most recently ran a task with it.
     pub last: NodeId,
-    /// The same for each replica.
+    /// The most recent node of each replica.
     #[serde(default)]
     pub replicas: OrdMap<u32, NodeId>,
-    /// The same for the first replica of each service. Empty: noted by a release that did not keep it.
+    /// The most recent node of each service's first replica. Empty if recorded by a release without this field.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub services: OrdMap<ServiceKey, NodeId>,
     /// The copy that is expected on each of these nodes.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub identities: OrdMap<NodeId, VolumeIdentity>,
-    /// The move that is not complete.
+    /// The move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving: Option<VolumeMove>,
-    /// The last move, if it was given up.
+    /// The last move, if it was abandoned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub failed: Option<FailedMove>,
-    /// Nodes with an outdated copy that the leader removes, and the newest generation that is outdated there.
+    /// Nodes with an outdated copy for the leader to remove, each with its newest outdated generation.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub outdated: OrdMap<NodeId, u64>,
-    /// The last backup by its schedule.
+    /// The last scheduled backup.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<LastBackup>,
-    /// A standby copy on `last` counts, and is no volume yet.
+    /// A standby copy on `last` is authoritative but has not been turned into a volume yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub promotion: Option<Promotion>,
-    /// Nodes that had the data before a promotion and shall set it aside, and the newest generation that is meant.
+    /// Nodes that had the data before a promotion and must set it aside, each with its newest superseded generation.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub superseded: OrdMap<NodeId, u64>,
-    /// Why its standby copy is not updated or promoted, for people.
+    /// A human-readable reason why its standby copy is not being updated or promoted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub standby_problem: Option<String>,
 }
@@ -72,7 +72,7 @@ impl VolumeHome {
         }
     }
 
-    /// All data is on one node from now on.
+    /// Records that all data is now on one node.
     pub(crate) fn settle(&mut self, node: NodeId) {
         self.last = node;
         self.promotion = None;
@@ -81,13 +81,13 @@ impl VolumeHome {
         self.services = self.services.keys().map(|service| (service.clone(), node)).collect();
     }
 
-    /// The data is on one node from now on, in a copy that this node has not reported yet, with at least this generation.
+    /// Records that the data is now on one node, in a not yet reported copy with at least this generation.
     pub(crate) fn expect_copy(&mut self, node: NodeId, generation: u64) {
         let generation = self.identities.values().map(|identity| identity.generation).fold(generation, u64::max);
         self.identities = OrdMap::unit(node, VolumeIdentity { id: None, generation });
     }
 
-    /// A host has taken the place of another one.
+    /// Transfers a host's records to its replacement.
     pub(crate) fn replace_node(&mut self, old: NodeId, new: NodeId) {
         let replaced = |node: NodeId| if node == old { new } else { node };
         self.last = replaced(self.last);
@@ -96,7 +96,7 @@ impl VolumeHome {
         self.identities = self.identities.iter().map(|(node, found)| (replaced(*node), found.clone())).collect();
     }
 
-    /// A node has no data any more. False: no node has any.
+    /// Records that a node no longer has data. Returns false if no node has any left.
     pub(crate) fn leave(&mut self, node: NodeId) -> bool {
         self.replicas = std::mem::take(&mut self.replicas).into_iter().filter(|(_, home)| *home != node).collect();
         self.services = std::mem::take(&mut self.services).into_iter().filter(|(_, home)| *home != node).collect();
@@ -111,7 +111,7 @@ impl VolumeHome {
         true
     }
 
-    /// The nodes that must not remove it: also the target of a move, whose copy is about to count.
+    /// The nodes that must not remove it, including the target of a move, whose copy is about to become authoritative.
     pub(crate) fn keepers(&self) -> BTreeSet<NodeId> {
         self.nodes().into_iter().chain(self.moving.as_ref().map(|moving| moving.to)).collect()
     }
@@ -131,13 +131,13 @@ pub(crate) fn is_local(volume: &VolumeSpec) -> bool {
     volume.driver.as_deref().is_none_or(|driver| driver == "local") && !is_elsewhere
 }
 
-/// The full names of a task's volumes whose data is on its node alone.
+/// The full names of a task's node-local volumes.
 pub(crate) fn local_volumes(spec: &TaskSpec, slot: Slot) -> impl Iterator<Item = Cow<'_, str>> {
     spec.volumes.values().filter(|volume| is_local(volume)).filter_map(move |volume| volume.name_for(slot))
 }
 
-/// Whether a volume backs a relative mount, and no host has reported a write. Any host can fill it with the shipped files, so it
-/// binds no task.
+/// Whether a volume backs a relative mount and no host has reported a write. Any host can populate it with the shipped
+/// files, so it pins no task.
 pub(crate) fn is_unwritten(homes: &OrdMap<String, VolumeHome>, spec: &TaskSpec, name: &str) -> bool {
     let is_named = |key: &String| spec.volumes.get(key).is_some_and(|volume| volume.name.as_deref() == Some(name));
     let mut mounts = spec.container.relative_mounts.iter();
@@ -150,7 +150,7 @@ pub(crate) fn relative(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     writable.filter_map(|(key, _)| spec.volumes.get(key)?.name.as_deref())
 }
 
-/// The full names of a task's volumes in which the tasks of other services on its node see its writes.
+/// The full names of a task's volumes whose writes are visible to other services' tasks on the same node.
 pub(crate) fn shareable(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     let is_shareable = |(key, volume): &(&String, &VolumeSpec)| {
         let is_written = spec.container.relative_mounts.get(*key).is_none_or(|mount| mount.writable);
@@ -159,7 +159,7 @@ pub(crate) fn shareable(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     spec.volumes.iter().filter(is_shareable).filter_map(|(_, volume)| volume.name.as_deref())
 }
 
-/// Whether the only task of a service can still turn a volume into data, for example at its shutdown.
+/// Whether a service's only task could still write to an unwritten volume, for example at shutdown.
 pub(crate) fn may_become_bound(state: &State, service: &Service, task: &Task) -> bool {
     is_alone(service) && relative(&task.spec).any(|name| is_unwritten(&state.volumes, &task.spec, name))
 }
@@ -170,14 +170,14 @@ pub(crate) fn anonymous_node(state: &State, key: &ServiceKey, slot: Slot) -> Opt
     with_volumes.max_by_key(|task| task.revision).map(|task| task.node)
 }
 
-/// The node of the last task of a slot, if that may write to a relative mount before the leader hears of it.
+/// The node of a slot's last task, if that task may write to a relative mount before the leader learns of it.
 pub(crate) fn former_node(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<NodeId> {
     let last =
         state.tasks_in(key, slot).filter(|task| task.status.container.is_some()).max_by_key(|task| task.revision)?;
     may_become_bound(state, service, last).then_some(last.node)
 }
 
-/// The directories of the host that a task writes to. System directories have no data.
+/// The host directories that a task writes to, excluding system directories.
 fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     const SYSTEM: [&str; 7] = ["/dev", "/etc", "/proc", "/run", "/sys", "/tmp", "/var/run"];
     let is_system = |path: &str| SYSTEM.iter().any(|system| Path::new(path).starts_with(system));
@@ -189,13 +189,13 @@ fn host_paths(spec: &TaskSpec) -> impl Iterator<Item = &str> {
     paths.filter(move |path| !is_system(path))
 }
 
-/// Whether a name in the state is the path of a host. Only the planner needs those.
+/// Whether a volume name in the state is a host path. Only the planner uses those.
 #[must_use]
 pub fn is_host_path(name: &str) -> bool {
     name.starts_with('/')
 }
 
-/// A task runs for the first time: its volumes are on its node. `with_paths`: all controllers know paths of hosts.
+/// Records a newly running task's volumes on its node. `with_paths` is true if all controllers support host paths.
 pub(crate) fn note(homes: &mut OrdMap<String, VolumeHome>, task: &Task, with_paths: bool) {
     let paths = host_paths(&task.spec).filter(|_| with_paths).map(Cow::from);
     for name in local_volumes(&task.spec, task.slot).chain(paths) {
@@ -205,17 +205,17 @@ pub(crate) fn note(homes: &mut OrdMap<String, VolumeHome>, task: &Task, with_pat
     }
 }
 
-/// The host of a task reports the first write to volumes of relative mounts. `before`: those of its last report.
+/// Records the first reported writes to a task's relative mounts. `before` lists those from its previous report.
 pub(crate) fn note_written(state: &mut State, id: stack_model::TaskId, before: &BTreeSet<String>) {
     let Some(task) = state.tasks.get(&id).filter(|task| task.status.written_volumes != *before).cloned() else {
         return;
     };
     for name in task.status.written_volumes.difference(before).filter(|name| has(&task.spec, name, task.slot)) {
         match state.volumes.get(name) {
-            // A host that was cut off may report a write after another one took over. The data of the running task counts.
+            // A partitioned host may report a write after another one took over. The running task's data wins.
             Some(home) if !home.nodes().contains(&task.node) && !task.is_active() => continue,
             Some(_) => {}
-            // From now on it is an ordinary volume, of which each replica has the copy on its node.
+            // It now becomes an ordinary volume, and each replica uses the copy on its own node.
             None => {
                 let runs = |other: &&Task| {
                     other.slot != task.slot && other.is_active() && other.status.phase == Phase::Running
@@ -235,7 +235,7 @@ fn note_volume(homes: &mut OrdMap<String, VolumeHome>, task: &Task, name: &str) 
     let Slot::Replica(replica) = task.slot else { return };
     let home = homes.entry(name.to_owned()).or_insert_with(|| VolumeHome::new(task.node));
     home.last = task.node;
-    // A task uses the data of its node.
+    // This node's copy is in use again.
     home.outdated.remove(&task.node);
     home.replicas.insert(replica, task.node);
     if replica == 1 {
@@ -271,7 +271,7 @@ pub(crate) fn home(state: &State, service: &Service, slot: Slot) -> Option<NodeI
     })
 }
 
-/// The directory of another host that a task of a slot wrote to last, if it does not start there.
+/// A directory on another host that the slot's last task wrote to, if the new task does not start there.
 #[must_use]
 pub fn left_path<'a>(state: &'a State, service: &'a Service, slot: Slot, node: NodeId) -> Option<(&'a str, NodeId)> {
     let Slot::Replica(replica) = slot else { return None };
@@ -282,8 +282,8 @@ pub fn left_path<'a>(state: &'a State, service: &'a Service, slot: Slot, node: N
     })
 }
 
-/// The volumes that a slot must have with their data, and the nodes that have it: those of the only task of a service, and those
-/// of one replica.
+/// The volumes whose data a slot requires, and the nodes that have it: those of a single-replica service, and
+/// per-replica volumes.
 pub fn needed<'a>(
     state: &'a State,
     key: &'a ServiceKey,
@@ -299,7 +299,7 @@ pub fn needed<'a>(
     })
 }
 
-/// The volumes on its node that a slot does not share with other replicas, with their full names.
+/// The node-local volumes that a slot does not share with other replicas, with their full names.
 pub(crate) fn exclusive<'a>(
     service: &'a Service,
     spec: &'a TaskSpec,
@@ -314,7 +314,7 @@ pub(crate) fn exclusive<'a>(
     spec.volumes.values().filter(must_stay).filter_map(move |volume| Some((volume, volume.name_for(slot)?)))
 }
 
-/// The node that has a volume of [`exclusive`], by its record. With a node that was removed its data is given up.
+/// The recorded node of an [`exclusive`] volume. The data on a removed node counts as discarded.
 pub(crate) fn recorded_node(
     state: &State,
     key: &ServiceKey,
@@ -323,7 +323,7 @@ pub(crate) fn recorded_node(
     name: &str,
 ) -> Option<NodeId> {
     let home = state.volumes.get(name)?;
-    // Services that are pinned to different nodes have a volume each, as in Swarm.
+    // Services that are pinned to different nodes each have their own volume, as in Swarm.
     let is_pinned_apart = || {
         state.nodes.get(&home.last).is_some_and(|node| !schedule::matches_constraints(node, &service.spec))
             && home.services.keys().any(|other| state.services.get(other).is_some_and(|other| !other.removing))
@@ -348,8 +348,8 @@ pub(crate) fn unrecorded<'a>(state: &State, service: &'a Service, slot: Slot) ->
     with_holders.filter(|(_, holders)| !holders.is_empty()).collect()
 }
 
-/// The node of the first task with a volume. It may write before the leader hears of its start. A node that was lost while it
-/// prepared the task is not waited for.
+/// The node of the first task with a volume, which may write before the leader learns of its start. A node that was
+/// lost while preparing the task is not waited for.
 fn begins(state: &State, key: &ServiceKey, slot: Slot, name: &str) -> Option<NodeId> {
     let is_up = |node: NodeId| state.nodes.get(&node).is_some_and(|node| node.readiness == Readiness::Ready);
     let mut tasks = state.tasks_in(key, slot).filter(|task| !task.held && schedule::occupies_slot(state, task));
@@ -364,7 +364,7 @@ fn begins(state: &State, key: &ServiceKey, slot: Slot, name: &str) -> Option<Nod
     Some(first.node)
 }
 
-/// The node that a task of a slot cannot leave, and the volume whose data is there alone.
+/// The node that a slot is pinned to, and the volume whose only copy is there.
 #[must_use]
 pub fn bound<'a>(
     state: &'a State,
@@ -372,12 +372,12 @@ pub fn bound<'a>(
     service: &'a Service,
     slot: Slot,
 ) -> Option<(NodeId, Cow<'a, str>)> {
-    // Of several nodes one that is down: the task waits for it.
+    // If there are several nodes, prefer one that is down, so that the task waits for it.
     let is_up = |id: NodeId| state.nodes.get(&id).is_some_and(|node| node.readiness == Readiness::Ready);
     needed(state, key, service, slot).min_by_key(|(node, _)| is_up(*node))
 }
 
-/// The reason why no node has all volumes of a slot.
+/// Explains why no single node has all of a slot's volumes.
 pub(crate) fn apart(state: &State, key: &ServiceKey, service: &Service, slot: Slot) -> Option<String> {
     let mut needed = needed(state, key, service, slot);
     let (node, volume) = needed.next()?;
@@ -392,7 +392,7 @@ pub(crate) fn apart(state: &State, key: &ServiceKey, service: &Service, slot: Sl
     ))
 }
 
-/// The services with a volume, and the slot that has it. All slots share a volume: the first one.
+/// The services that use a volume, each with the slot that has it. For a volume shared by all slots, the first slot.
 pub fn services<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = (&'a ServiceKey, &'a Service, Slot)> {
     let replica = name.rsplit_once('.').and_then(|(_, number)| number.parse().ok()).map(Slot::Replica);
     state.services.iter().filter_map(move |(key, service)| {
@@ -408,8 +408,8 @@ pub fn spec<'a>(state: &'a State, name: &'a str) -> Option<&'a VolumeSpec> {
     service.task_spec.volumes.values().find(|volume| volume.name_for(slot).as_deref() == Some(name))
 }
 
-/// The volumes of deployed services whose data is on this node alone. A volume of the same name on another node is no copy: it
-/// belongs to another service or replica.
+/// The volumes of deployed services whose data is only on this node. A volume with the same name on another node is not
+/// a copy: it belongs to another service or replica.
 pub fn only_on(state: &State, node: NodeId) -> impl Iterator<Item = &str> {
     state.volumes.keys().map(String::as_str).filter(move |name| is_only_on(state, name, node))
 }
@@ -429,12 +429,12 @@ pub fn is_only_on(state: &State, name: &str, node: NodeId) -> bool {
         && spec(state, name).is_some_and(|volume| !volume.start_empty)
 }
 
-/// The tasks with a volume that have not ended.
+/// The unfinished tasks that mount a volume.
 pub fn tasks<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a Task> {
     state.tasks.values().filter(move |task| schedule::occupies_slot(state, task) && has(&task.spec, name, task.slot))
 }
 
-/// The tasks among them that may use the volume. One that waits for a missing volume does not.
+/// The unfinished tasks that may be using a volume, excluding those that wait because it is missing.
 pub fn users<'a>(state: &'a State, name: &'a str) -> impl Iterator<Item = &'a Task> {
     let waits = move |task: &Task| {
         task.claim.is_some() && task.status.container.is_none() && inventory::is_missing(state, name, task.node)
@@ -446,9 +446,11 @@ fn has(spec: &TaskSpec, name: &str, slot: Slot) -> bool {
     spec.volumes.values().any(|volume| volume.name_for(slot).as_deref() == Some(name))
 }
 
-/// The reason why a task waits for its data, and the remedies.
+/// Explains why a task waits for its data, and how to resolve that.
 pub(crate) fn waits(state: &State, node: NodeId, volume: &str, trouble: &str) -> String {
-    let Some(found) = state.nodes.get(&node) else { return format!("volume `{volume}` is on {node}, which left") };
+    let Some(found) = state.nodes.get(&node) else {
+        return format!("volume `{volume}` is on {node}, which left the cluster");
+    };
     let since = i64::try_from(found.readiness_since.0).ok();
     let since = since.and_then(|since| jiff::Timestamp::from_millisecond(since).ok());
     let promote = standby::newest(state, volume).filter(|found| state.is_up(found.node));
@@ -456,9 +458,10 @@ pub(crate) fn waits(state: &State, node: NodeId, volume: &str, trouble: &str) ->
         promote.map(|_| format!(" use its standby copy (stack volume promote {volume}),")).unwrap_or_default();
     let (trouble, remedies) = match (found.readiness, since) {
         (Readiness::Down, Some(since)) => (
-            format!("is down since {}", since.strftime("%Y-%m-%d %H:%M UTC")),
+            format!("has been down since {}", since.strftime("%Y-%m-%d %H:%M UTC")),
             format!(
-                "Start the host,{promote} restore a backup on another one (stack volume restore {volume} FILE --node NODE), or give the data up (stack volume forget {volume})"
+                "Start the host,{promote} restore a backup on another one (stack volume restore {volume} FILE \
+                 --node NODE), or discard the data (stack volume forget {volume})"
             ),
         ),
         _ => (trouble.to_owned(), format!("To move it: stack volume move {volume} --to NODE")),
@@ -466,9 +469,9 @@ pub(crate) fn waits(state: &State, node: NodeId, volume: &str, trouble: &str) ->
     format!("volume `{volume}` is on {}, which {trouble}: elsewhere it would be empty. {remedies}", found.name)
 }
 
-/// The data of a volume is given up: its tasks may start on other nodes, with an empty one.
+/// Discards a volume's data, so that its tasks may start on other nodes with an empty one.
 pub(crate) fn forget(state: &mut State, name: &str) -> Result<(), Rejected> {
-    // Its first task may have started on a host that was lost at once.
+    // Its first task may have started on a host that was lost immediately afterwards.
     let may_exist = state.controllers_know(MOVES_VOLUMES) && tasks(state, name).next().is_some();
     if !state.volumes.contains_key(name) && !may_exist && inventory::holders(state, name).is_empty() {
         return Err(Rejected::UnknownClusterVolume { volume: name.to_owned() });

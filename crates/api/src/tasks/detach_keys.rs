@@ -1,11 +1,11 @@
-//! Pure. The keys that leave a terminal and let its process go on: `ctrl-p,ctrl-q` by default.
+//! Pure. The key sequence that detaches from a process and leaves it running: `ctrl-p,ctrl-q` by default.
 
-/// A text that names no keys.
+/// An invalid key sequence.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("`{0}` is no list of keys: write single characters and `ctrl-LETTER`, with commas between them")]
+#[error("`{0}` is not a valid key sequence: use single characters and `ctrl-LETTER`, separated by commas")]
 pub struct KeysError(String);
 
-/// The keys, and how much of them has been typed.
+/// The key sequence, and how much of it has been typed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DetachKeys {
     sequence: Vec<u8>,
@@ -20,7 +20,7 @@ fn byte_of(key: &str) -> Option<u8> {
     };
     match (control, name.as_bytes()) {
         (false, &[byte]) => Some(byte),
-        // What the control key leaves of a character.
+        // Ctrl keeps only the low five bits of the character.
         (true, &[byte]) if matches!(byte, b'@' | b'['..=b'_' | b'a'..=b'z' | b'A'..=b'Z') => Some(byte & 0x1f),
         _ => None,
     }
@@ -36,12 +36,12 @@ impl std::str::FromStr for DetachKeys {
 }
 
 impl DetachKeys {
-    /// What of the input goes to the process, and whether the keys have come. The first keys wait for the rest of them.
+    /// Returns the input to forward to the process, and whether the sequence is complete. A partial match is held back.
     pub fn filter(&mut self, input: &[u8]) -> (Vec<u8>, bool) {
         let mut passed = Vec::with_capacity(input.len());
         for &byte in input {
             if byte != self.sequence[self.typed] {
-                // They were typed for the process after all.
+                // The partial match failed, so forward the keys that were held back.
                 passed.extend(self.sequence.iter().take(self.typed));
                 self.typed = 0;
             }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_have_names() {
+    fn key_names_are_parsed() {
         let keys = |text: &str| text.parse::<DetachKeys>().map(|keys| keys.sequence);
         assert_eq!(keys("ctrl-p,ctrl-q"), Ok(vec![16, 17]));
         assert_eq!(keys("Ctrl-@,ctrl-[,ctrl-\\,ctrl-],ctrl-^,ctrl-_,x"), Ok(vec![0, 27, 28, 29, 30, 31, b'x']));

@@ -1,4 +1,4 @@
-//! Pure. The streams of tasks: frames of a kind (one byte), a length (four bytes, big endian) and content.
+//! Pure. The framing of task streams: a kind (one byte), a length (four bytes, big endian) and a payload.
 
 use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
 use futures::{Stream, StreamExt as _};
@@ -7,76 +7,61 @@ use utoipa::ToSchema;
 
 use super::Ended;
 
-/// Bytes before the content of a frame.
+/// The size of a frame header in bytes.
 const HEADER: usize = 5;
-/// No content is longer. A request with the secrets and configs of a service is the longest.
+/// The maximum payload size. The largest payload is a request with a service's secrets and configs.
 pub const LONGEST: usize = 16 * 1024 * 1024;
-/// Longer pieces of a stream are divided.
+/// Stream data is split into chunks of at most this size.
 pub const PIECE: usize = 64 * 1024;
 
 /// The size of a terminal, in characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WindowSize {
-    /// Lines.
     pub rows: u16,
-    /// Characters in a line.
     pub columns: u16,
 }
 
 /// One frame.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// Once, as the first frame, as JSON. To the host: what is wanted. From the host, if the client attached: what it is attached to.
+    /// The first frame, as JSON. To the host: the request. From the host, for an attach: a description of the process.
     Begin(Bytes),
     /// To the host: bytes for standard input, or for the connection.
     Input(Bytes),
     /// In both directions: the sender has no more bytes.
     EndOfInput,
-    /// To the host: the client's terminal has another size.
+    /// To the host: the client's terminal was resized.
     Resize(WindowSize),
-    /// To the host: a signal for the process, by its number in Linux.
+    /// To the host: a signal for the process, by its Linux signal number.
     Signal(u8),
-    /// To the host: the client leaves, and the process goes on.
+    /// To the host: the client detaches, and the process keeps running.
     Detach,
     /// From the host: bytes of standard output, of the terminal, or of the connection.
     Output(Bytes),
     /// From the host: bytes of standard error.
     Error(Bytes),
-    /// From the host, once, as the last frame: how it ended, as JSON. Without it the connection broke.
+    /// From the host, as the last frame: the result, as JSON. If it is missing, the connection was lost.
     End(Bytes),
 }
 
-/// Bytes that are no frame.
+/// A malformed frame.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
-    /// There is no such kind.
-    #[error("there is no frame of kind {kind}")]
-    Kind {
-        /// Its first byte.
-        kind: u8,
-    },
-    /// It is too long.
-    #[error("a frame of {length} bytes is too long: the most are {LONGEST}")]
-    Long {
-        /// Its length in bytes.
-        length: usize,
-    },
-    /// Its content does not fit its kind.
-    #[error("a frame of kind {kind} has {length} bytes")]
-    Content {
-        /// Its first byte.
-        kind: u8,
-        /// The length of its content in bytes.
-        length: usize,
-    },
+    #[error("unknown frame kind {kind}")]
+    Kind { kind: u8 },
+    #[error("a frame of {length} bytes is too long: the limit is {LONGEST}")]
+    Long { length: usize },
+    /// The payload length is invalid for the frame's kind.
+    #[error("a frame of kind {kind} has an invalid length of {length} bytes")]
+    Content { kind: u8, length: usize },
 }
 
 impl Frame {
     /// The last frame of a stream.
     #[must_use]
     pub fn end(ended: &Ended) -> Self {
-        // It consists of numbers and texts, which JSON can say.
+        // Numbers and strings always serialize to JSON.
         Self::End(serde_json::to_vec(ended).unwrap_or_default().into())
     }
 
@@ -94,7 +79,7 @@ impl Frame {
         }
     }
 
-    /// The bytes of the frame. The caller divides content that is longer than [`LONGEST`].
+    /// Encodes the frame. The caller must split payloads longer than [`LONGEST`].
     #[must_use]
     pub fn encode(&self) -> Bytes {
         let mut size = [0; 4];
@@ -142,20 +127,20 @@ impl Frame {
     }
 }
 
-/// Takes bytes as they come and gives whole frames.
+/// An incremental frame decoder.
 #[derive(Debug, Default)]
 pub struct Frames(BytesMut);
 
 impl Frames {
-    /// Bytes have come.
+    /// Appends received bytes.
     pub fn push(&mut self, bytes: &[u8]) {
         self.0.extend_from_slice(bytes);
     }
 
-    /// The next frame; `None` until it is here as a whole.
+    /// The next frame, or `None` until it is complete.
     ///
     /// # Errors
-    /// When the bytes are no frame. What follows them cannot be read either.
+    /// Fails on a malformed frame, after which the stream is unusable.
     pub fn take(&mut self) -> Result<Option<Frame>, FrameError> {
         let Some(&[kind, a, b, c, d]) = self.0.first_chunk::<HEADER>() else { return Ok(None) };
         let length = usize::try_from(u32::from_be_bytes([a, b, c, d])).unwrap_or(usize::MAX);
@@ -169,7 +154,7 @@ impl Frames {
         Frame::decode(kind, self.0.split_to(length).freeze()).map(Some)
     }
 
-    /// The bytes behind the last frame.
+    /// The bytes after the last frame.
     #[must_use]
     pub fn into_rest(self) -> Bytes {
         self.0.freeze()
@@ -179,10 +164,8 @@ impl Frames {
 /// Why no frame could be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadFrameError<E: std::error::Error + 'static> {
-    /// The connection broke.
-    #[error("the connection broke")]
+    #[error("the connection was lost")]
     Broken(#[source] E),
-    /// What came is no frame.
     #[error(transparent)]
     Frame(#[from] FrameError),
 }
@@ -199,15 +182,11 @@ where
     S: Stream<Item = Result<Bytes, E>> + Unpin,
     E: std::error::Error + 'static,
 {
-    /// Of a body.
     pub fn new(stream: S) -> Self {
         Self { stream, frames: Frames::default() }
     }
 
-    /// The next frame; `None` at the end of the stream. A caller may stop waiting at any time and ask again.
-    ///
-    /// # Errors
-    /// See [`ReadFrameError`].
+    /// The next frame, or `None` at the end of the stream. Cancel-safe.
     pub async fn next(&mut self) -> Result<Option<Frame>, ReadFrameError<E>> {
         loop {
             if let Some(frame) = self.frames.take()? {
@@ -244,7 +223,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn frames_arrive_however_they_are_cut(cut in 1usize..40) {
+        fn frames_are_reassembled_from_any_chunking(cut in 1usize..40) {
             let bytes: Vec<u8> = all().iter().flat_map(|frame| frame.encode().to_vec()).collect();
             let mut frames = Frames::default();
             let mut seen = Vec::new();
@@ -258,7 +237,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             let mut frames = Frames::default();
             frames.push(&bytes);
             while let Ok(Some(_)) = frames.take() {}
@@ -266,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_frame_is_refused() {
+    fn malformed_frames_are_rejected() {
         let refused = |bytes: &[u8]| {
             let mut frames = Frames::default();
             frames.push(bytes);

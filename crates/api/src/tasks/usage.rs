@@ -1,28 +1,28 @@
-//! What tasks and hosts use: answers of `GET /v1/usage` and `GET /v1/host/usage`.
+//! Resource usage of tasks and hosts: the responses of `GET /v1/usage` and `GET /v1/host/usage`.
 
 use serde::{Deserialize, Serialize};
 use stack_model::{NodeId, ServiceKey, TaskId};
 use utoipa::ToSchema;
 
-/// What something uses of a host, in some seconds or a minute.
+/// Resource usage over a few seconds or one minute.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Load {
-    /// Thousandths of a processor.
+    /// CPU usage, in millicores.
     pub cpu_millis: u64,
-    /// Bytes of memory, without the page cache that the kernel can take back. Of a minute: the most.
+    /// Memory usage in bytes, excluding reclaimable page cache. For a minute, the peak.
     pub memory_bytes: u64,
-    /// Bytes received from networks, each second.
+    /// Network bytes received per second.
     pub received_bytes: u64,
-    /// Bytes sent to networks, each second.
+    /// Network bytes sent per second.
     pub sent_bytes: u64,
-    /// Bytes read from disks, each second.
+    /// Disk bytes read per second.
     pub read_bytes: u64,
-    /// Bytes written to disks, each second.
+    /// Disk bytes written per second.
     pub written_bytes: u64,
 }
 
 impl Load {
-    /// Both together.
+    /// The sum of both.
     #[must_use]
     pub const fn plus(self, other: Self) -> Self {
         Self {
@@ -36,45 +36,45 @@ impl Load {
     }
 }
 
-/// What a task uses.
+/// The resource usage of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TaskUsage {
     /// Id of the task.
     pub task: TaskId,
     /// `stack/service`.
     pub service: ServiceKey,
-    /// In the last seconds.
+    /// Usage over the last few seconds.
     pub now: Load,
-    /// The limit of its memory, if there is one.
+    /// Its memory limit, if any.
     pub memory_limit_bytes: Option<u64>,
-    /// Each minute of the last hour, the newest last.
+    /// Per-minute usage for the last hour, oldest first.
     pub minutes: Vec<Load>,
 }
 
-/// What a host uses.
+/// The resource usage of a host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HostUsage {
-    /// Its processors.
+    /// The number of CPUs.
     pub processors: u32,
-    /// Thousandths of a processor that everything on it uses.
+    /// CPU usage of the whole host, in millicores.
     pub cpu_millis: u64,
-    /// Memory that everything on it uses, in bytes.
+    /// Memory usage of the whole host, in bytes.
     pub memory_bytes: u64,
-    /// All its memory, in bytes.
+    /// Total memory, in bytes.
     pub memory_total_bytes: u64,
-    /// Its tasks.
+    /// The usage of each task.
     pub tasks: Vec<TaskUsage>,
 }
 
-/// What a node uses.
+/// The resource usage of a node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NodeUsage {
     /// Id of the node.
     pub node: NodeId,
-    /// Its name.
+    /// The node's name.
     pub name: String,
-    /// `None`: it did not say.
+    /// `None` if the node did not respond.
     pub usage: Option<HostUsage>,
-    /// Why it did not.
+    /// Why it did not respond.
     pub problem: Option<String>,
 }

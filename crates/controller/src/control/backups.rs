@@ -1,5 +1,5 @@
-//! Backups of volumes by their schedules. The leader asks the host with the data at the time; the state has the last result. A time
-//! that the cluster missed is made up for.
+//! Scheduled volume backups. The leader triggers each one on the volume's host, and the state records the last result.
+//! A missed backup is caught up.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -16,21 +16,21 @@ use tokio::task::{AbortHandle, JoinSet};
 
 use super::Control;
 
-/// A failed backup is repeated after this time ...
+/// The delay before a failed backup is retried.
 const PAUSE: Duration = Duration::from_secs(60);
-/// ... this often.
+/// The maximum number of attempts.
 const ATTEMPTS: u32 = 3;
-/// Schedules are looked at again after this time at the latest: clocks are set.
+/// The maximum interval between schedule checks, because the clock can be changed.
 const LONGEST: Duration = Duration::from_secs(600);
 
-/// Pure. The volumes whose backups are due, each with its time, and the next time.
+/// Pure. The volumes whose backups are due, each with its scheduled time, and the next due time.
 fn due(state: &State, now: Timestamp) -> (Vec<(String, Timestamp)>, Option<Timestamp>) {
     let (mut found, mut next) = (Vec::new(), None::<Timestamp>);
     for Scheduled { name, home, stack, spec } in scheduled(state) {
         let Ok(schedule) = spec.schedule.parse::<Schedule>() else { continue };
         let after = schedule.next(now);
         next = [next, after].into_iter().flatten().min();
-        // A new stack has nothing to make up for.
+        // A new stack has no missed backups.
         let last = home.backup.as_ref().map_or(stack.created_at, |last| last.due);
         found.extend(schedule.last(now).filter(|time| *time > last).map(|time| (name.to_owned(), time)));
     }
@@ -38,7 +38,7 @@ fn due(state: &State, now: Timestamp) -> (Vec<(String, Timestamp)>, Option<Times
 }
 
 impl Control {
-    /// Makes the backups that are due, one for each volume at a time.
+    /// Runs due backups, at most one per volume at a time.
     pub(super) async fn back_up_volumes(self) {
         let mut states = self.inner.store.watch();
         let mut running: JoinSet<()> = JoinSet::new();
@@ -54,7 +54,7 @@ impl Control {
             }
             let wait = next.map_or(LONGEST, |next| next.since(now).to_duration().min(LONGEST));
             tokio::select! {
-                // Schedules are seldom changed: the state is not looked at for each of its changes.
+                // Schedules rarely change, so do not recheck on every state change.
                 () = tokio::time::sleep(wait.max(Duration::from_millis(200))) => {}
                 changed = async {
                     tokio::time::sleep(Duration::from_secs(5)).await;
@@ -65,13 +65,13 @@ impl Control {
         }
     }
 
-    /// Returns when the state has the result.
+    /// Runs a backup, and returns once the state has recorded its result.
     async fn back_up(self, volume: String, due: Timestamp) {
         let mut problem = None;
         for attempt in 1..=ATTEMPTS {
             problem = self.save(&volume, due).await.err();
             let Some(problem) = &problem else { break };
-            tracing::error!(volume, attempt, problem = problem.message, "a volume is not backed up");
+            tracing::error!(volume, attempt, problem = problem.message, "a volume backup failed");
             if attempt == ATTEMPTS || problem.code == ErrorCode::Unprocessable {
                 break;
             }
@@ -80,12 +80,13 @@ impl Control {
         self.record(&volume, due, problem.map(|problem| problem.message)).await;
     }
 
-    /// One attempt outside of the schedule. Any controller can make it.
+    /// Makes one unscheduled backup attempt. Any controller can do this.
     ///
     /// # Errors
-    /// The reason of a host.
+    /// Returns the host's error.
     pub async fn back_up_now(&self, volume: &str) -> Result<Timestamp, ErrorBody> {
-        // Names have seconds. A backup of the present one may be there already, without the latest writes.
+        // Backup names have one-second resolution, and one for the current second may already exist without the latest
+        // writes.
         tokio::time::sleep(Duration::from_secs(1)).await;
         let due = self.inner.store.time();
         let saved = self.save(volume, due).await;
@@ -103,7 +104,7 @@ impl Control {
         let succeeded = last.and_then(LastBackup::last_success).filter(|_| is_kept);
         let change = VolumeChange::BackUp(LastBackup { due, problem, succeeded });
         if let Err(error) = self.inner.store.propose(&Command::ChangeVolume { name: volume.to_owned(), change }).await {
-            tracing::debug!(%error, "the result of a backup is not taken");
+            tracing::debug!(%error, "could not record the result of a backup");
         }
     }
 
@@ -116,7 +117,7 @@ impl Control {
         if hosts.is_empty() {
             return Err(no_data());
         }
-        // One host's failure does not keep the others from their backups.
+        // A failure on one host does not prevent backups on the others.
         let mut result = Ok(());
         for node in &hosts {
             if !state.is_up(node.id) {

@@ -1,4 +1,4 @@
-//! The last events of the cluster, as this controller saw them.
+//! The recent cluster events, as seen by this controller.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, PoisonError};
@@ -9,20 +9,20 @@ use tokio::sync::watch;
 
 use crate::store::Store;
 
-/// So many events are kept.
+/// The number of events kept.
 const MOST: usize = 4096;
 
 #[derive(Default)]
 struct Ring {
-    /// The number of events that were dropped: the position of the first one that is there.
+    /// The number of dropped events, which is the position of the oldest remaining one.
     dropped: u64,
     events: VecDeque<Event>,
 }
 
-/// The last events.
+/// A ring buffer of recent events.
 pub(crate) struct Recent {
     ring: Mutex<Ring>,
-    /// The revision of the last state whose events are there.
+    /// The revision up to which events have been recorded.
     seen: watch::Sender<u64>,
 }
 
@@ -33,14 +33,14 @@ impl Default for Recent {
 }
 
 impl Recent {
-    /// Follows the state for ever.
+    /// Records events for every state change. Never returns.
     pub(super) async fn follow(&self, store: &Store) {
         let mut states = store.watch();
         let mut before = states.borrow_and_update().clone();
         self.seen.send_replace(before.revision);
         while states.changed().await.is_ok() {
             let after = states.borrow_and_update().clone();
-            // All that a controller finds when it starts is no news.
+            // The state loaded at startup produces no events.
             let news = if before.revision == 0 { Vec::new() } else { events::between(&before, &after) };
             self.add(news);
             self.seen.send_replace(after.revision);
@@ -57,12 +57,12 @@ impl Recent {
         ring.dropped = ring.dropped.saturating_add(surplus as u64);
     }
 
-    /// Tells when there are events of newer states.
+    /// Subscribes to new events.
     pub(crate) fn watch(&self) -> watch::Receiver<u64> {
         self.seen.subscribe()
     }
 
-    /// The events from a position on that are wanted, and the next position. `None`: some are gone already.
+    /// The matching events from a position on, and the next position. `None` if some were already dropped.
     pub(crate) fn from(&self, position: u64, is_wanted: impl Fn(&Event) -> bool) -> Option<(Vec<Event>, u64)> {
         let ring = self.ring.lock().unwrap_or_else(PoisonError::into_inner);
         let skipped = usize::try_from(position.checked_sub(ring.dropped)?).ok()?;
@@ -70,7 +70,7 @@ impl Recent {
         Some((events, ring.dropped.saturating_add(ring.events.len() as u64)))
     }
 
-    /// The position of the first event that is there.
+    /// The position of the oldest available event.
     pub(crate) fn first(&self) -> u64 {
         self.ring.lock().unwrap_or_else(PoisonError::into_inner).dropped
     }
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_events_stay_and_a_slow_reader_learns_that_it_missed_some() {
+    fn recent_events_are_kept_and_a_slow_reader_detects_the_gap() {
         let recent = Recent::default();
         recent.add(vec![event(1), event(2)]);
         let (events, next) = recent.from(recent.first(), |event| event.revision > 1).unwrap();

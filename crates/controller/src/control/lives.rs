@@ -1,7 +1,7 @@
-//! Pure. Selects the host that represents a node, if a copied disk has created two with one identity.
+//! Pure. Decides which host represents a node when a cloned disk has created two with the same identity.
 //!
-//! A restart on the same disk is accepted at once. Of two active hosts, the one that the cluster has known for longer stays, also
-//! after a change of the leader.
+//! A restart on the same disk is accepted immediately. Of two active hosts, the one that the cluster has known longer
+//! wins, even after a leader change.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use stack_api::session::Life;
 use stack_model::NodeId;
 
-/// A host that has moved is let in when its former address is silent for this time.
+/// A host that has moved is accepted once its previous address has been silent this long.
 const MOVED: Duration = Duration::from_millis(1_200);
-/// A host that was refused is told of for so long.
+/// How long a rejected clone is reported.
 const REMEMBER: Duration = Duration::from_secs(150);
 
 #[derive(Debug)]
@@ -24,32 +24,32 @@ struct Holder {
     twin: Option<(SocketAddr, Instant)>,
 }
 
-/// Who speaks for each node, as far as this leader has heard.
+/// The incarnation that represents each node, as known to this leader.
 #[derive(Debug)]
 pub struct Lives {
     silence: Duration,
     holders: BTreeMap<NodeId, Holder>,
 }
 
-/// Another host speaks for the node.
+/// Another host already represents the node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("another host at {holder} has the same identity and is active: this host has a copy of its disk")]
+#[error("another active host at {holder} has the same identity: this host has a copy of its disk")]
 pub struct Twin {
-    /// The holder.
+    /// The address of the other host.
     pub holder: SocketAddr,
 }
 
 impl Lives {
-    /// For a leader that begins now. Who is silent for this long has lost its place to whoever comes.
+    /// The state for a new leader. A host that is silent for `silence` can be replaced by any other.
     #[must_use]
     pub const fn new(silence: Duration) -> Self {
         Self { silence, holders: BTreeMap::new() }
     }
 
-    /// A host speaks for a node. Answers a host that was refused lately with the same identity, if there is one.
+    /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any.
     ///
     /// # Errors
-    /// Another host does.
+    /// Fails if another host represents the node.
     pub fn speaks(&mut self, node: NodeId, life: &Life, now: Instant) -> Result<Option<SocketAddr>, Twin> {
         let since = now.checked_sub(Duration::from_millis(life.known_for)).unwrap_or(now);
         let fresh = Holder { id: life.id, address: life.address, since, heard: now, twin: None };
@@ -98,16 +98,16 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_is_let_in_at_once() {
+    fn a_restart_is_accepted_immediately() {
         let mut leader = Leader::new();
         assert_eq!(leader.hears(0, &life(1, &[], 0, 1)), Ok(None));
         assert_eq!(leader.hears(10, &life(2, &[1], 0, 1)), Ok(None));
-        // The start before it ended before anybody heard of it.
+        // The previous incarnation exited before the cluster saw it.
         assert_eq!(leader.hears(20, &life(4, &[3, 2, 1], 0, 1)), Ok(None));
     }
 
     #[test]
-    fn a_copy_is_refused_and_named_while_the_first_is_heard() {
+    fn a_clone_is_rejected_and_reported_while_the_original_is_active() {
         let mut leader = Leader::new();
         let twin = Twin { holder: ([192, 0, 2, 1], 4600).into() };
         let copies = [life(8, &[1], 0, 2), life(9, &[2, 1], 0, 2)];
@@ -130,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_known_first_stays_when_another_controller_leads() {
+    fn the_longer_known_host_wins_after_a_leader_change() {
         let mut leader = Leader::new();
         let copy = life(8, &[1], 0, 2);
         assert_eq!(leader.hears(0, &copy), Ok(None), "the new leader has not heard the first yet");

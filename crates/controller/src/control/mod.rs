@@ -1,5 +1,5 @@
-//! Tasks of the leader: plan, collect reports, check readiness, adapt the Raft group. They are dropped with the leadership, and
-//! keep nothing that the next leader would need.
+//! The leader's background tasks: planning, collecting reports, checking readiness, and adjusting the Raft group. They
+//! are dropped on losing leadership, and hold nothing that the next leader needs.
 
 mod backups;
 pub(crate) mod events;
@@ -31,29 +31,30 @@ use crate::metrics::Metrics;
 use crate::store::{MAX_COMMAND, ProposeError, Store};
 use crate::trouble::{Telling, Trouble};
 
-/// After a restore a host that joins again may be silent for this time.
+/// How long a rejoining host may be silent after a restore.
 const REJOINING: Duration = Duration::from_secs(30);
-/// Liveness is looked at this often.
+/// The liveness check interval.
 const TICK: Duration = Duration::from_millis(100);
-/// After a proposal that failed the loop tries again after this time.
+/// The delay before a failed proposal is retried.
 const RETRY: Duration = Duration::from_millis(200);
-/// One proposal takes the reports of at most so many nodes.
+/// The maximum number of node reports in one proposal.
 const MOST_REPORTS: usize = 512;
-/// One proposal takes at most about so much of reports, in bytes: a few would else be more than a log's entry may be.
+/// The approximate maximum size of the reports in one proposal, in bytes. A few large reports could otherwise exceed
+/// the log entry limit.
 const REPORT_BYTES: usize = MAX_COMMAND / 4;
-/// One proposal takes so many changes of a plan. They are made in order, and what follows is planned again from what they
-/// made.
+/// The maximum number of plan changes in one proposal. They are applied in order, and the rest is replanned from the
+/// result.
 const MOST_CHANGES: usize = 5_000;
 
-/// While a host is down or a copy is incomplete, copies are looked at this often.
+/// The interval for checking image copies while a host is down or a copy is incomplete.
 const COPIES: Duration = Duration::from_secs(2);
-/// After this time, and that for its size at the minimum rate, one more host is asked for a copy.
+/// After this time plus the transfer time at the minimum rate, an extra host is chosen for a copy.
 const COPY_TIMEOUT: Duration = Duration::from_secs(10);
 const MIN_COPY_BYTES_PER_SECOND: u64 = 10 << 20;
 
-/// Old images are looked for this often.
+/// The interval for pruning old images.
 const PRUNE: Duration = Duration::from_secs(3600);
-/// Images without a name stay this long, in milliseconds: a week.
+/// How long untagged images are kept, in milliseconds: one week.
 const UNNAMED: u64 = 7 * 24 * 3600 * 1000;
 
 type Answer = oneshot::Sender<Result<Applied, ProposeError>>;
@@ -61,18 +62,18 @@ type Answer = oneshot::Sender<Result<Applied, ProposeError>>;
 struct Inner {
     store: Store,
     metrics: Arc<Metrics>,
-    /// Nodes that spoke since the last tick.
+    /// Nodes that sent a heartbeat since the last tick.
     heard: Mutex<BTreeSet<NodeId>>,
-    /// Which host speaks for each node.
+    /// The incarnation that represents each node.
     lives: Mutex<Lives>,
-    /// Which hosts receive or have parts of images.
+    /// The hosts that have or are receiving image blobs.
     sources: Mutex<Sources>,
     reports: mpsc::Sender<(Report, Answer)>,
-    /// What happened lately. Every controller has it, not only the leader.
+    /// Recent events. Every controller records them, not only the leader.
     recent: Arc<Recent>,
 }
 
-/// What handlers tell the leader's tasks. Cheap to clone.
+/// The handlers' interface to the leader's tasks. Cheap to clone.
 #[derive(Clone)]
 pub struct Control {
     inner: Arc<Inner>,
@@ -85,7 +86,7 @@ impl std::fmt::Debug for Control {
 }
 
 impl Control {
-    /// Starts to follow leadership: the leader's tasks run while this controller leads, until told to stop.
+    /// Runs the leader's tasks whenever this controller is the leader, until it is stopped.
     pub(crate) fn start(
         store: Store,
         metrics: Arc<Metrics>,
@@ -113,34 +114,30 @@ impl Control {
         (control, task)
     }
 
-    /// What happened lately.
     pub(crate) fn recent(&self) -> Arc<Recent> {
         Arc::clone(&self.inner.recent)
     }
 
-    /// A node spoke. Counts only while this controller leads.
+    /// Records a node's heartbeat. Only counts while this controller is the leader.
     pub fn heard(&self, node: NodeId) {
         self.inner.metrics.heartbeats.inc();
         self.inner.heard.lock().unwrap_or_else(PoisonError::into_inner).insert(node);
     }
 
-    /// A host speaks for a node. Answers one that was refused lately with the same identity.
+    /// Records a host's claim to a node. Returns the address of a recently rejected clone, if any.
     ///
     /// # Errors
-    /// Another host speaks for it.
+    /// Fails if another host represents the node.
     pub fn speaks(&self, node: NodeId, life: &Life) -> Result<Option<SocketAddr>, Twin> {
         self.inner.lives.lock().unwrap_or_else(PoisonError::into_inner).speaks(node, life, Instant::now())
     }
 
-    /// Which hosts receive or have parts of images, as far as this controller was told.
+    /// The hosts that have or are receiving image blobs, as reported to this controller.
     pub fn sources(&self) -> MutexGuard<'_, Sources> {
         self.inner.sources.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a node's report; returns when it is in the state.
-    ///
-    /// # Errors
-    /// As for any proposal.
+    /// Submits a node's report, and returns once it is applied.
     pub async fn report(&self, report: Report) -> Result<Applied, ProposeError> {
         self.inner.metrics.reports.inc();
         let (answer, receiver) = oneshot::channel();
@@ -153,10 +150,10 @@ impl Control {
     async fn follow_leadership(self, mut reports: mpsc::Receiver<(Report, Answer)>, stop: CancellationToken) {
         loop {
             let leads = self.inner.store.is_leader();
-            // Dropped at the end of the round, and with it everything that only a leader does.
+            // Dropping the set at the end of the iteration aborts all leader-only tasks.
             let mut tasks = JoinSet::new();
             if leads {
-                tracing::info!("this controller leads");
+                tracing::info!("this controller is the leader");
                 tasks.spawn(self.clone().plan_forever());
                 tasks.spawn(self.clone().watch_liveness());
                 tasks.spawn(self.clone().keep_membership());
@@ -181,11 +178,11 @@ impl Control {
         }
     }
 
-    /// Gathers reports for a moment and proposes them as one. On a follower they are turned away.
+    /// Batches reports briefly and proposes them as one command. A follower rejects them.
     async fn take_reports(&self, leads: bool, reports: &mut mpsc::Receiver<(Report, Answer)>) {
         while let Some((first, answer)) = reports.recv().await {
             if !leads {
-                // Whoever does not wait any more asks the next leader.
+                // If the sender has gone, it retries with the next leader.
                 let _ = answer.send(Err(ProposeError::NoLeader));
                 continue;
             }
@@ -198,7 +195,7 @@ impl Control {
                 gathered.push(report);
                 answers.push(answer);
             }
-            // What is said again only to be heard makes no entry in the log.
+            // Reports that change nothing are not written to the log.
             let state = self.inner.store.state();
             let news: Vec<Report> =
                 merge(gathered).into_iter().filter(|report| stack_planner::is_news(&state, report)).collect();
@@ -214,7 +211,7 @@ impl Control {
                     Ok(applied) => Ok(*applied),
                     Err(ProposeError::Rejected(rejected)) => Err(ProposeError::Rejected(rejected.clone())),
                     Err(error) => {
-                        tracing::debug!(%error, "reports were not taken");
+                        tracing::debug!(%error, "could not commit reports");
                         Err(ProposeError::NoLeader)
                     }
                 };
@@ -223,7 +220,7 @@ impl Control {
         }
     }
 
-    /// A change of the state, a timer, or a failed attempt: whatever wakes it, it plans from the whole state.
+    /// The planning loop. It plans from the whole state after every state change, timer or failed attempt.
     async fn plan_forever(self) {
         let mut states = self.inner.store.watch();
         let mut trouble = Trouble::default();
@@ -257,13 +254,13 @@ impl Control {
                 let changes = plan.changes.len() as u64;
                 let (starts, stops) = plan.starts_and_stops();
                 let result = self.inner.store.propose(&Command::Commit { plan }).await;
-                tell(&mut trouble, result.as_ref().err(), "plans are not committed");
+                tell(&mut trouble, result.as_ref().err(), "could not commit a plan");
                 match result {
                     Ok(applied) => {
                         self.inner.metrics.changes.inc_by(changes.saturating_sub(u64::from(applied.skipped)));
                         tracing::info!(changes, starts, stops, skipped = applied.skipped, "committed a plan");
                         if applied.changed {
-                            // What it changed may call for more; the state's own change says so, too.
+                            // The commit may enable further changes, so plan again immediately.
                             continue;
                         }
                         tracing::debug!("all changes of the plan were outdated");
@@ -284,7 +281,7 @@ impl Control {
         let ticks = |span: Duration| u64::try_from(span.as_millis() / TICK.as_millis()).unwrap_or(u64::MAX);
         let mut trouble = Trouble::default();
         let mut liveness = Liveness::new(ticks(tuning.node_timeout), ticks(tuning.leader_grace));
-        // What was heard while another one led says nothing about now.
+        // Discard heartbeats from before this controller became leader.
         self.take_heard();
         let mut interval = tokio::time::interval(TICK);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -295,7 +292,7 @@ impl Control {
             let mut nodes = liveness.tick(state.nodes.values().map(|node| (node.id, node.readiness)));
             if state.awaits_hosts(self.inner.store.time()) {
                 nodes.retain(|node, readiness| {
-                    // The daemon of a host that joins again restarts.
+                    // A rejoining host restarts its daemon, so allow it more time.
                     *readiness == Readiness::Ready || liveness.is_lost(*node, ticks(REJOINING))
                 });
             }
@@ -303,7 +300,7 @@ impl Control {
                 continue;
             }
             let result = self.inner.store.propose(&Command::SetReadiness { nodes: nodes.clone() }).await;
-            tell(&mut trouble, result.as_ref().err(), "changes of readiness are not taken");
+            tell(&mut trouble, result.as_ref().err(), "could not commit readiness changes");
             if result.is_ok() {
                 for (id, readiness) in &nodes {
                     let name = state.nodes.get(id).map_or("", |node| node.name.as_str());
@@ -322,7 +319,7 @@ impl Control {
         let copies = self.inner.store.tuning().image_copies;
         let mut states = self.inner.store.watch();
         let mut trouble = Trouble::default();
-        // What was looked at last: most changes of the state concern neither images nor hosts.
+        // Skip unchanged inputs: most state changes affect neither images nor hosts.
         let mut seen = None;
         let mut begun: BTreeMap<(Digest, NodeId), Instant> = BTreeMap::new();
         loop {
@@ -343,7 +340,7 @@ impl Control {
                 let copies = stack_planner::images::place(&state, copies, &stalled, self.inner.store.time());
                 if !copies.is_empty() {
                     let result = self.inner.store.propose(&Command::PlaceCopies { copies }).await;
-                    tell(&mut trouble, result.as_ref().err(), "hosts for copies of images are not chosen");
+                    tell(&mut trouble, result.as_ref().err(), "could not place image copies");
                     if result.is_err() {
                         tokio::time::sleep(RETRY).await;
                     }
@@ -358,7 +355,7 @@ impl Control {
         }
     }
 
-    /// Removes old images of the cluster that have no name and no service.
+    /// Removes old untagged cluster images that no service needs.
     async fn prune_images(self) {
         loop {
             tokio::time::sleep(PRUNE).await;
@@ -368,7 +365,7 @@ impl Control {
             }
             let before = Timestamp(self.inner.store.time().0.saturating_sub(UNNAMED));
             if let Err(error) = self.inner.store.propose(&Command::PruneImages { before, all: false }).await {
-                tracing::debug!(%error, "old images are not removed yet");
+                tracing::debug!(%error, "could not prune old images");
             }
         }
     }
@@ -381,11 +378,11 @@ impl Control {
                 Ok(true) => continue,
                 Ok(false) => false,
                 Err(error) => {
-                    tracing::debug!(error, "the group of controllers cannot change now");
+                    tracing::debug!(error, "could not change the Raft membership");
                     true
                 }
             };
-            // A new leader is not ready at once, and learners catch up, without a change of the state: look again then.
+            // Poll, because a new leader becomes ready and learners catch up without any state change.
             let membership = self.inner.store.membership();
             let settled = !refused && membership.members.len() == membership.voters.len();
             tokio::select! {
@@ -396,7 +393,7 @@ impl Control {
     }
 }
 
-/// Tells of proposals that fail, when that begins, once a minute, and when it is over.
+/// Logs failing proposals when they start failing, once a minute, and when they recover.
 fn tell(trouble: &mut Trouble, error: Option<&ProposeError>, what: &str) {
     let now = Instant::now();
     let telling = if error.is_some() { trouble.failed(now) } else { trouble.worked(now) };
@@ -417,7 +414,7 @@ async fn sleep_or_never(span: Option<Duration>) {
     }
 }
 
-/// Of each node one report: what a later one says of a task replaces what an earlier one said.
+/// Merges reports into one per node. A later task status replaces an earlier one.
 fn merge(reports: Vec<Report>) -> Vec<Report> {
     let mut merged: BTreeMap<NodeId, Report> = BTreeMap::new();
     for mut report in reports {
@@ -430,19 +427,19 @@ fn merge(reports: Vec<Report>) -> Vec<Report> {
     merged.into_values().collect()
 }
 
-/// The same reports in the same order, in portions of about so many bytes. What a report says of one task does not depend
-/// on what it says of another.
+/// Splits reports, in order, into batches of about `most_bytes`. This is safe because task statuses are independent.
 fn portions(reports: Vec<Report>, most_bytes: usize) -> Vec<Vec<Report>> {
     let mut portions: Vec<Vec<Report>> = Vec::new();
     let mut bytes = usize::MAX;
     for Report { node, generation, tasks, inventory } in reports {
-        // Each part has the inventory: a claim is confirmed with the volumes that were seen beside the container.
+        // Every part includes the inventory, because a claim is confirmed against the volumes observed with the
+        // container.
         let head = Report { node, generation, tasks: BTreeMap::new(), inventory };
         let head_size = head.inventory.as_ref().map_or(0, |found| 256 * (found.volumes.len() + found.removed.len()));
         let only_inventory = (tasks.is_empty() && head.inventory.is_some()).then_some(None);
         let mut is_begun = false;
         for task in tasks.into_iter().map(Some).chain(only_inventory) {
-            // Twice the text's length is more than JSON makes of it, but for control characters.
+            // Twice the length bounds the JSON encoding, except for control characters.
             let size = 256 + 2 * task.as_ref().and_then(|(_, status)| status.message.as_ref()).map_or(0, String::len);
             if bytes.saturating_add(size) > most_bytes {
                 portions.push(Vec::new());
@@ -472,7 +469,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_go_in_portions_that_a_log_takes_and_nothing_of_them_is_lost() {
+    fn reports_are_split_to_fit_log_entries_without_loss() {
         let report = |node: u128, tasks: u128| Report {
             inventory: None,
             node: NodeId::from_bits(node),
@@ -495,7 +492,7 @@ mod tests {
             let command = Command::Report { reports: portion.clone() };
             assert!(serde_json::to_vec(&command).unwrap().len() <= most);
         }
-        // Applied one after the other they say what the whole said; a report of nothing says nothing.
+        // Applying the batches in order equals applying the whole; an empty report has no effect.
         let joined = merge(portions.into_iter().flatten().collect());
         let wanted: Vec<Report> = merge(whole).into_iter().filter(|report| !report.tasks.is_empty()).collect();
         assert_eq!(joined, wanted);
@@ -503,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_word_on_a_task_counts() {
+    fn the_latest_status_of_a_task_wins() {
         let status = |phase| TaskStatus { phase, ..TaskStatus::assigned(Timestamp(1)) };
         let (node, other) = (NodeId::from_bits(1), NodeId::from_bits(2));
         let (task, another) = (TaskId::from_bits(1), TaskId::from_bits(2));

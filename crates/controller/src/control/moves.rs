@@ -1,5 +1,5 @@
-//! Moves volumes as the state says: the source offers its data, the target fetches it, and the state learns the result. Every step
-//! may be repeated, so a new leader continues.
+//! Executes volume moves: the source offers its data, the target fetches it, and the result is committed. Every step is
+//! idempotent, so a new leader can continue.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,16 +20,17 @@ use super::Control;
 use super::standby::Round;
 use crate::mesh::MeshError;
 
-/// A step that failed is repeated after this time, doubling to [`LONGEST`].
+/// The initial backoff after a failed step. It doubles up to [`LONGEST`].
 const PAUSE: Duration = Duration::from_millis(250);
 const LONGEST: Duration = Duration::from_secs(30);
-/// A copy between two hosts that are up is given up after this number of failures: the source has the data and can run the tasks.
+/// A copy between two live hosts is abandoned after this many failures. The source still has the data and can run the
+/// tasks.
 const ATTEMPTS: u32 = 6;
 
 type Named = (String, VolumeStep);
 
 impl Control {
-    /// Makes the steps of all volumes. A step that is not wanted any more is broken off.
+    /// Runs the steps of all volumes, and cancels those that are no longer needed.
     pub(super) async fn move_volumes(self) {
         let mut states = self.inner.store.watch();
         let mut running: JoinSet<()> = JoinSet::new();
@@ -57,7 +58,7 @@ impl Control {
         }
     }
 
-    /// Repeats a step until the state has its result.
+    /// Retries a step until its result is committed.
     async fn make(self, (name, step): Named) {
         let mut failures = 0;
         loop {
@@ -97,9 +98,10 @@ impl Control {
                 Ok(change) => Some(change),
                 Err(error) => {
                     failures += 1;
-                    tracing::warn!(volume = name, error = error.message, failures, "a step of a volume failed");
+                    tracing::warn!(volume = name, error = error.message, failures, "a volume step failed");
                     match &step {
-                        // The disk is full, or the data cannot be kept there: the same happens again.
+                        // `Unprocessable` means a full disk or data that cannot be stored there, so a retry would fail
+                        // too.
                         VolumeStep::Copy(moving) if failures >= ATTEMPTS || error.code == ErrorCode::Unprocessable => {
                             Some(VolumeChange::Abandon { generation: moving.generation, reason: error.message })
                         }
@@ -119,7 +121,7 @@ impl Control {
             if let Some(change) = change {
                 match self.inner.store.propose(&Command::ChangeVolume { name: name.clone(), change }).await {
                     Ok(_) => return,
-                    Err(error) => tracing::debug!(%error, "the result of a step of a volume is not taken"),
+                    Err(error) => tracing::debug!(%error, "could not record the result of a volume step"),
                 }
             }
             tokio::time::sleep((PAUSE * 2_u32.saturating_pow(failures.min(10))).min(LONGEST)).await;
@@ -136,7 +138,7 @@ impl Control {
 
     async fn copy_changes(&self, state: &State, moving: &VolumeMove) -> Result<(), ErrorBody> {
         let volumes = &of_generation(state, moving.generation);
-        // The pre-copy to the host of a standby copy must not make that inconsistent.
+        // A pre-copy to the host of a standby copy must not make that copy inconsistent.
         let is_standby = |group: &Group| {
             volumes.first() == Some(&group.name)
                 && group.copy_on(state, moving.to).is_some_and(|copy| copy.taken_at.is_some())
@@ -169,13 +171,13 @@ impl Control {
             self.ask(find(state, node)?, http::Method::DELETE, path, &()).await;
         match answer {
             Ok(_) => Ok(()),
-            // It is gone, or newer data is there.
+            // The volume no longer exists, or holds newer data.
             Err(error) if error.code == ErrorCode::NotFound => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Sends a request to a host, and waits for the answer as long as the host lives.
+    /// Sends a request to a host, and waits for the response as long as the host is alive.
     pub(super) async fn ask<A: DeserializeOwned>(
         &self,
         node: &Node,
@@ -200,7 +202,7 @@ impl Control {
             return serde_json::from_slice(&bytes).map_err(internal);
         }
         Err(serde_json::from_slice::<ErrorBody>(&bytes).map_or_else(
-            |_| ErrorBody::new(ErrorCode::Upstream, format!("{} answered {status}", node.name)),
+            |_| ErrorBody::new(ErrorCode::Upstream, format!("{} responded with {status}", node.name)),
             |error| ErrorBody { message: format!("{}: {}", node.name, error.message), ..error },
         ))
     }

@@ -1,34 +1,34 @@
-//! Pure. Hosts as sources of images. Each blob leaves the registry once: the first host that asks fetches it there, and the next
-//! ones get it from hosts that have it or are receiving it.
+//! Pure. Peer-to-peer image distribution. Each blob is pulled from the registry once, by the first host that asks.
+//! Later hosts fetch it from hosts that have it or are receiving it.
 //!
-//! The leader knows this only from questions. A new leader starts with the hosts that run an image.
+//! The leader learns this only from queries. A new leader starts with the hosts that run an image.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::{Duration, Instant};
 
 use stack_model::{Digest, NodeId};
 
-/// Entries expire this long after their last question.
+/// Entries expire this long after their last query.
 const FORGOTTEN: Duration = Duration::from_secs(600);
-/// The most blobs that are remembered.
+/// The maximum number of blobs tracked.
 const MOST_BLOBS: usize = 100_000;
 
 /// A blob of an image.
 pub type Part = (Digest, Digest);
 
-/// A host that has a blob, or is receiving it.
+/// A host's state for one blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Holding {
-    /// It is whole.
+    /// The host has the complete blob.
     Whole,
-    /// It comes from this host, or from the registry.
+    /// The host is receiving it from this node, or from the registry if `None`.
     Receiving(Option<NodeId>),
 }
 
 #[derive(Debug)]
 struct Blob {
     hosts: BTreeMap<NodeId, Holding>,
-    /// The registry did not send it to a host.
+    /// A host failed to pull it from the registry.
     failed: bool,
     asked: Instant,
 }
@@ -38,8 +38,8 @@ struct Blob {
 pub struct Sources(HashMap<Part, Blob>);
 
 impl Sources {
-    /// The host that `asker` gets a blob from; `None`: the registry. `has` are hosts that are known to have the whole image,
-    /// `passed` those that did not send it, and `is_up` says whether a host answers.
+    /// The host that `asker` should fetch a blob from, or `None` for the registry. `has` lists hosts known to have the
+    /// whole image, `passed` those that failed to send it, and `is_up` tells whether a host is reachable.
     pub fn choose(
         &mut self,
         asker: NodeId,
@@ -57,7 +57,7 @@ impl Sources {
         let usable = |node: &NodeId| *node != asker && !passed.contains(node) && is_up(*node);
         let receiving = blob.hosts.iter().filter(|(node, holding)| match holding {
             Holding::Whole => true,
-            // A registry that fails one host is tried by each for itself.
+            // After a registry failure on one host, each host tries the registry itself.
             Holding::Receiving(_) => !blob.failed && !blob.waits_for(**node, asker),
         });
         let candidates: BTreeSet<NodeId> =
@@ -70,7 +70,7 @@ impl Sources {
         chosen
     }
 
-    /// A transfer has ended.
+    /// Records the end of a transfer.
     pub fn ended(&mut self, node: NodeId, part: &Part, received: bool, wrong: &[NodeId]) {
         let Some(blob) = self.0.get_mut(part) else { return };
         for sender in wrong {
@@ -125,7 +125,7 @@ mod tests {
         NodeId::from_bits(number)
     }
 
-    /// Asks without hosts that are known to have the image.
+    /// Queries without any host that is known to have the image.
     fn ask(sources: &mut Sources, asker: u128, passed: &[u128]) -> Option<u128> {
         let passed: Vec<NodeId> = passed.iter().copied().map(node).collect();
         let chosen = sources.choose(node(asker), &part(), &BTreeSet::new(), &passed, |_| true, Instant::now());
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_source_is_replaced_and_nobody_waits_in_a_circle() {
+    fn a_lost_source_is_replaced_without_creating_a_cycle() {
         let mut sources = Sources::default();
         assert_eq!(ask(&mut sources, 1, &[]), None);
         assert_eq!(ask(&mut sources, 2, &[]), Some(1));
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_registry_that_refuses_one_host_is_asked_by_each() {
+    fn after_a_registry_failure_each_host_pulls_for_itself() {
         let mut sources = Sources::default();
         assert_eq!(ask(&mut sources, 1, &[]), None);
         assert_eq!(ask(&mut sources, 2, &[]), Some(1));
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_asks_about_is_forgotten() {
+    fn idle_entries_expire() {
         let mut sources = Sources::default();
         ask(&mut sources, 1, &[]);
         sources.forget(Instant::now() + FORGOTTEN);
@@ -187,7 +187,7 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever is asked and lost in any order: following the sources of a host always ends at the registry or a whole copy.
+        /// For any order of queries and failures, a host's chain of sources ends at the registry or at a complete copy.
         #[test]
         fn every_chain_ends(steps in prop::collection::vec((1..7u128, prop::collection::vec(1..7u128, 0..3), 0..4u8), 1..60)) {
             let mut sources = Sources::default();

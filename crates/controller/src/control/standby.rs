@@ -1,4 +1,4 @@
-//! Updates and ends standby copies as the state says. The hosts report the results.
+//! Updates and releases standby copies according to the state. The hosts report the results.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,24 +15,24 @@ use tokio::task::{AbortHandle, JoinSet};
 use super::Control;
 use super::moves::find;
 
-/// The steps are not computed for each change of the state.
+/// Avoids recomputing the steps on every state change.
 const DEBOUNCE: Duration = Duration::from_millis(500);
-/// The steps also depend on the time.
+/// The maximum interval between recomputations, because the steps also depend on time.
 const MAX_IDLE: Duration = Duration::from_secs(10);
-/// Between two rounds. It doubles with each failure.
+/// The minimum delay between rounds. It doubles with each failure.
 const MIN_GAP: Duration = Duration::from_millis(500);
 const MAX_BACKOFF: Duration = Duration::from_secs(600);
-/// One round fails whenever a container starts or ends during its pause.
+/// A single failure is normal: a round fails whenever a container starts or exits during its pause.
 const FAILURES_UNTIL_PROBLEM: u32 = 2;
 
 /// One update of a copy.
 pub(super) struct Round<'a> {
-    /// The first one names the copy.
+    /// The first volume's name identifies the copy.
     pub volumes: &'a BTreeSet<String>,
     pub from: NodeId,
     pub to: NodeId,
     pub mode: RoundMode,
-    /// Until the next one.
+    /// The time until the next round.
     pub interval: Milliseconds,
     /// See [`ReceiveRoundRequest::generation`].
     pub generation: Option<u64>,
@@ -43,7 +43,7 @@ fn backoff(failures: u32) -> Duration {
 }
 
 impl Control {
-    /// A step that is not wanted any more is cancelled.
+    /// Runs the standby steps, and cancels those that are no longer needed.
     pub(super) async fn keep_standbys(self) {
         let mut states = self.inner.store.watch();
         let mut running: JoinSet<()> = JoinSet::new();
@@ -75,7 +75,7 @@ impl Control {
                     let Ok(node) = find(&state, node) else { return };
                     let path = (routes::HOST_STANDBY_RELEASE.path, name.as_str(), "");
                     let Err(error) = self.ask::<()>(node, http::Method::POST, path, &request).await else { return };
-                    tracing::warn!(copy = name, error = error.message, "a standby copy cannot be released");
+                    tracing::warn!(copy = name, error = error.message, "could not release a standby copy");
                     tokio::time::sleep(backoff(failures)).await;
                 }
             }
@@ -88,13 +88,13 @@ impl Control {
             let found = stack_planner::standby::copies(&state, name).find(|found| found.node == to)?;
             every.checked_sub(self.inner.store.time().since(found.taken_at).to_duration())
         };
-        // A new leader continues the interval.
+        // A new leader keeps the existing schedule.
         let mut wait = group.volumes.iter().map(is_recent).min().flatten().unwrap_or_default();
         let (volumes, from, interval) = (&group.volumes, group.source, group.spec.every);
         let mode = RoundMode::Paused { max_pause: group.spec.max_pause };
         let mut failures = 0;
         loop {
-            // A copy that has vanished does not wait for its interval.
+            // If the copy disappears, recreate it without waiting for the interval.
             let (mut states, has_copy) =
                 (self.inner.store.watch(), |state: &Arc<State>| group.copy_on(state, to).is_some());
             let vanished = async {
@@ -130,7 +130,7 @@ impl Control {
         if self.inner.store.state().volumes.get(volume).is_some_and(|home| home.standby_problem != problem) {
             let command = Command::ChangeVolume { name: volume.to_owned(), change: VolumeChange::Standby { problem } };
             if let Err(error) = self.inner.store.propose(&command).await {
-                tracing::debug!(%error, "the result of a standby round is not recorded");
+                tracing::debug!(%error, "could not record the result of a standby round");
             }
         }
     }

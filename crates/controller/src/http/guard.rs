@@ -1,4 +1,4 @@
-//! Access control. Every refusal is logged with its reason and the address of the caller.
+//! Access control. Every rejection is logged with its reason and the caller's address.
 
 use std::net::SocketAddr;
 
@@ -19,10 +19,10 @@ use crate::service::views::controller_addresses;
 use crate::service::{Actor, Failure, ServiceLayer, access};
 use crate::store::Store;
 
-/// A library's reason is no longer.
+/// The maximum size of a library's error text.
 const LONGEST_REASON: usize = 64 * 1024;
 
-/// Where a connection came from; the local socket has none.
+/// The remote address of a connection; `None` for the local socket.
 #[derive(Debug, Clone, Copy)]
 pub struct PeerAddress(pub Option<SocketAddr>);
 
@@ -92,7 +92,8 @@ impl Client {
     }
 }
 
-/// A context of an operator learns from every answer where the controllers are. One that is cut off has nothing to teach.
+/// Adds the controller addresses to responses for operators, so that their contexts stay current. A partitioned
+/// controller adds none.
 fn tell_controllers(store: &Store, response: &mut Response) {
     if store.reads_old() || store.leader().is_none() {
         return;
@@ -103,7 +104,7 @@ fn tell_controllers(store: &Store, response: &mut Response) {
     }
 }
 
-/// The outermost layer: gives every request its id, follows it in the log, and writes the id into answers.
+/// The outermost layer: assigns every request an id, logs it, and adds the id to the response.
 pub async fn follow(request: Request, next: Next) -> Response {
     let (mut request, rest) = unread_body::share(request);
     let id = RequestId::from_headers(request.headers())
@@ -138,14 +139,14 @@ pub async fn follow(request: Request, next: Next) -> Response {
     response
 }
 
-/// Whether a failure comes from a library: the router does not know the path, or a body or query does not fit.
+/// Whether an error response comes from a library: an unknown path, or an invalid body or query.
 fn is_in_other_words(response: &Response) -> bool {
     let is_failure = response.status().is_client_error() || response.status().is_server_error();
     let is_json = response.headers().get(header::CONTENT_TYPE).is_some_and(|kind| kind == "application/json");
     is_failure && !is_json
 }
 
-/// The same failure with an error body, as every other one.
+/// Converts such a response to the API's standard error body.
 async fn in_our_words(response: Response, method: &Method, path: &str) -> Response {
     let status = response.status();
     let text = axum::body::to_bytes(response.into_body(), LONGEST_REASON).await.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Requests of followers to the leader.
+//! Requests from followers to the leader.
 
 use axum::Json;
 use axum::body::Bytes;

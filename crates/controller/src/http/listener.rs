@@ -20,22 +20,23 @@ use tokio_util::task::TaskTracker;
 use super::guard::{self, PeerAddress};
 use crate::identity::{Credentials, CredentialsError, Peer};
 
-/// A peer that does not complete the TLS handshake in this time is let go.
+/// The TLS handshake timeout.
 const HANDSHAKE: Duration = Duration::from_secs(10);
-/// The most connections in the TLS handshake; more are closed at once, and their peers try again.
+/// The maximum number of concurrent TLS handshakes. Further connections are closed immediately, and their peers retry.
 const HANDSHAKES: usize = 1024;
-/// The most connected peers without a valid certificate: hosts that join, and whoever else reaches the port.
+/// The maximum number of connections without a valid certificate: joining hosts, and any other client that reaches the
+/// port.
 const STRANGERS: usize = 64;
-/// A peer without a valid certificate is let go after this time, whatever it does.
+/// The maximum lifetime of a connection without a valid certificate.
 const STRANGER_LIFE: Duration = Duration::from_secs(60);
-/// Connections have this long to finish what they are doing when the listener ends.
+/// The grace period for open connections when the listener shuts down.
 const FAREWELL: Duration = Duration::from_secs(2);
 
 fn finished(router: Router, peer: Peer, address: Option<SocketAddr>) -> Router {
     router.layer(axum::middleware::from_fn(guard::follow)).layer(Extension(peer)).layer(Extension(PeerAddress(address)))
 }
 
-/// `known`: the peer has a certificate, or may open the local socket. Its streams do not wait for each other.
+/// `known` is true if the peer has a certificate or uses the local socket. Its streams then do not block each other.
 async fn serve_connection<I>(stream: I, router: Router, known: bool, stop: CancellationToken)
 where
     I: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -62,15 +63,15 @@ where
         }
     };
     if let Err(error) = result {
-        tracing::debug!(%error, "a connection broke");
+        tracing::debug!(%error, "a connection failed");
     }
 }
 
-/// Serves a router over mutual TLS until told to stop, then returns when all connections have ended. Handlers find the
-/// [`Peer`] among the request's extensions.
+/// Serves a router over mutual TLS until stopped, then returns once all connections have closed. Handlers find the
+/// [`Peer`] in the request extensions.
 ///
 /// # Errors
-/// When TLS refuses the credentials.
+/// Fails if the credentials are invalid for TLS.
 pub async fn serve_tls(
     listener: TcpListener,
     credentials: &Credentials,
@@ -104,18 +105,18 @@ pub async fn serve_tls(
                 return;
             };
             if tokio::time::timeout(STRANGER_LIFE, served).await.is_err() {
-                tracing::debug!(%address, "a peer without a valid certificate stayed too long");
+                tracing::debug!(%address, "closed a connection without a valid certificate after its time limit");
             }
         });
     }
-    // Nobody connects any more before the last connection ends.
+    // Stop accepting connections before waiting for the open ones.
     drop(listener);
     connections.close();
     connections.wait().await;
     Ok(())
 }
 
-/// Serves a router on a local socket until told to stop: whoever may open it is trusted.
+/// Serves a router on a local socket until stopped. Any process that can open the socket is trusted.
 pub async fn serve_local(listener: UnixListener, router: Router, stop: CancellationToken) {
     let connections = TaskTracker::new();
     while let Some((stream, _address)) = accept(&stop, || listener.accept()).await {
@@ -127,7 +128,7 @@ pub async fn serve_local(listener: UnixListener, router: Router, stop: Cancellat
     connections.wait().await;
 }
 
-/// The next connection; `None` when it is time to stop. A host that is short of descriptors tries again in a moment.
+/// The next connection, or `None` on shutdown. Retries shortly if the process is out of file descriptors.
 async fn accept<T, F: Future<Output = io::Result<T>>>(stop: &CancellationToken, next: impl Fn() -> F) -> Option<T> {
     loop {
         let accepted = tokio::select! {
@@ -150,7 +151,7 @@ async fn shake_hands(
     acceptor: &TlsAcceptor,
 ) -> Option<(tokio_rustls::server::TlsStream<TcpStream>, Peer)> {
     if let Err(error) = stream.set_nodelay(true) {
-        tracing::debug!(%address, %error, "a connection is gone");
+        tracing::debug!(%address, %error, "a connection was closed");
         return None;
     }
     let stream = match tokio::time::timeout(HANDSHAKE, acceptor.accept(stream)).await {
@@ -160,11 +161,11 @@ async fn shake_hands(
             return None;
         }
         Ok(Err(error)) => {
-            tracing::debug!(%address, %error, "a TLS handshake was not finished");
+            tracing::debug!(%address, %error, "a TLS handshake was not completed");
             return None;
         }
         Err(_elapsed) => {
-            tracing::debug!(%address, "a TLS handshake took too long");
+            tracing::debug!(%address, "a TLS handshake timed out");
             return None;
         }
     };

@@ -1,5 +1,5 @@
-//! Reads without a majority. If the client accepts it, the answer is the last known state, marked as old, with the names of
-//! unreachable controllers.
+//! Stale reads. Without quorum, a client that opts in gets the last known state, marked as stale and with the names of
+//! the unreachable controllers.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -20,25 +20,25 @@ use super::guard::PeerAddress;
 use crate::identity::Peer;
 use crate::store::{READ_INDEX, Store};
 
-/// A majority is waited for so long: an election takes less.
+/// How long to wait for quorum. An election takes less.
 const MAJORITY: Duration = Duration::from_secs(2);
-/// The time after a missed majority in which no call waits for one again: a command makes several calls.
+/// How long a failed quorum check is cached, because one command makes several calls.
 const REMEMBERED: Duration = Duration::from_secs(3);
-/// A controller that does not answer in this time is missing.
+/// A controller that does not respond within this time counts as missing.
 const ASK: Duration = Duration::from_secs(1);
-/// Larger answers are marked by the header alone.
+/// Larger responses are marked only in the header.
 const MARKED: usize = 64 * 1024 * 1024;
 
-/// What answers from the state as it is here.
+/// Serves reads from this controller's local state.
 #[derive(Clone)]
 pub(super) struct Old {
     store: Store,
-    /// The same routes, whose store does not wait for the others.
+    /// The same routes, with a store that allows stale reads.
     routes: Router,
     last: Arc<Mutex<Option<Minority>>>,
 }
 
-/// When there was no majority last, and who was missing.
+/// When quorum was last found missing, and which controllers were unreachable.
 #[derive(Clone)]
 struct Minority {
     at: Instant,
@@ -50,7 +50,7 @@ impl Old {
         Self { store, routes, last: Arc::default() }
     }
 
-    /// Who is missing, when there is no majority.
+    /// The unreachable controllers, or `None` if there is quorum.
     async fn missing(&self) -> Option<Vec<String>> {
         let last = self.last.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(last) = last.filter(|last| last.at.elapsed() < REMEMBERED) {
@@ -80,7 +80,7 @@ pub(super) async fn answer(State(old): State<Old>, request: Request, next: Next)
             if response.status() != StatusCode::SERVICE_UNAVAILABLE {
                 return response;
             }
-            // The majority may have been lost since it was checked.
+            // Quorum may have been lost since it was checked.
             let Some(missing) = old.missing().await else { return response };
             (again, missing)
         }
@@ -92,14 +92,14 @@ pub(super) async fn answer(State(old): State<Old>, request: Request, next: Next)
     }
 }
 
-/// The request, and the same one for a second attempt. Reads have no body.
+/// Duplicates a request for a second attempt. Reads have no body.
 fn twice(request: Request) -> (Request, Request) {
     let (parts, body) = request.into_parts();
     let again = anew(Request::from_parts(parts.clone(), Body::empty()));
     (Request::from_parts(parts, body), again)
 }
 
-/// The same request before any route was found for it: what the first one read out of the path would come twice.
+/// Resets a request to its unrouted form, since its path parameters would otherwise be extracted twice.
 fn anew(request: Request) -> Request {
     let (parts, body) = request.into_parts();
     let mut request = Request::new(body);
@@ -114,7 +114,7 @@ fn anew(request: Request) -> Request {
     request
 }
 
-/// The names of the controllers that do not answer, sorted.
+/// The sorted names of the controllers that do not respond.
 async fn missing(store: &Store) -> Vec<String> {
     let state = store.state();
     let others = state.controllers.keys().filter(|id| **id != store.node()).filter_map(|id| state.nodes.get(id));
@@ -128,7 +128,7 @@ async fn missing(store: &Store) -> Vec<String> {
     missing
 }
 
-/// Says in the header, and in a JSON object also in the field `old_state`, that an answer is old.
+/// Marks a response as stale in its header and, for a JSON object, in the field `old_state`.
 async fn mark(response: Response, state: &OldState) -> Response {
     let (mut parts, mut body) = response.into_parts();
     if let Ok(value) = HeaderValue::from_str(&state.to_string()) {
@@ -138,7 +138,7 @@ async fn mark(response: Response, state: &OldState) -> Response {
     let length = axum::body::HttpBody::size_hint(&body).exact().and_then(|length| usize::try_from(length).ok());
     if is_json && parts.status.is_success() && length.is_some_and(|length| length <= MARKED) {
         let Ok(bytes) = axum::body::to_bytes(body, MARKED).await else {
-            // It is in memory and has that length.
+            // Unreachable in practice: the body is in memory and within the limit.
             return Response::from_parts(parts, Body::empty());
         };
         body = match serde_json::from_slice::<serde_json::Map<String, serde_json::Value>>(&bytes) {

@@ -52,10 +52,10 @@ impl NamesSender for HostState {
     }
 }
 
-/// A JSON body of the node that it names.
+/// A JSON body whose sender was verified.
 pub struct OwnBody<T>(pub T);
 
-/// A query string of the node that it names.
+/// A query string whose sender was verified.
 pub struct OwnQuery<T>(pub T);
 
 impl<Q, T> Reads<Q, operation::Json<T>> for OwnBody<T> {}
@@ -66,7 +66,7 @@ fn check(peer: Option<&Peer>, claimed: NodeId) -> Result<(), Failure> {
     if matches!(peer, Peer::Node { id, .. } if *id == claimed) {
         return Ok(());
     }
-    let message = format!("{peer} may not speak for node {claimed}");
+    let message = format!("{peer} may not act on behalf of node {claimed}");
     Err(Failure::new(ErrorCode::Forbidden, message))
 }
 
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_node_speaks_for_itself_alone() {
+    async fn a_node_can_act_only_for_itself() {
         let node = |bits| NodeId::from_bits(bits);
         let asked = async |peer: Option<Peer>, claimed: NodeId| {
             let uri = format!("/v1/node/all-networks?node={claimed}");

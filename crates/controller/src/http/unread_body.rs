@@ -1,5 +1,5 @@
-//! Discards the rest of a refused request's body, within limits. If the server closed the connection instead, a client that is
-//! still sending would see a broken connection and not the reason.
+//! Drains the rest of a rejected request's body, within limits. If the server closed the connection instead, a client
+//! that is still sending would see a connection error rather than the reason.
 
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -10,12 +10,12 @@ use axum::body::{Body, Bytes, HttpBody};
 use axum::extract::Request;
 use http_body_util::BodyExt as _;
 
-/// More is not read: who sends more than this to be refused sees the connection end.
+/// The maximum number of bytes to drain before closing the connection.
 const MOST: usize = 64 * 1024 * 1024;
-/// Nor for longer.
+/// The maximum time to spend draining.
 const LONGEST: Duration = Duration::from_secs(10);
 
-/// A body that a handler reads and whoever follows the request can finish.
+/// A body shared between the handler and the middleware that drains it.
 #[derive(Clone)]
 struct Shared(Arc<Mutex<Body>>);
 
@@ -27,7 +27,7 @@ impl HttpBody for Shared {
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<http_body::Frame<Bytes>, axum::Error>>> {
-        // Polling is all that is done with it, so a panic elsewhere leaves it whole.
+        // The body is only ever polled, so a poisoned lock still holds valid state.
         Pin::new(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner)).poll_frame(context)
     }
 
@@ -40,10 +40,10 @@ impl HttpBody for Shared {
     }
 }
 
-/// What the handler may leave unread.
+/// The part of the body that the handler may leave unread.
 pub(super) struct Rest(Option<Shared>);
 
-/// Lets the handler read the body and keeps a hold on it.
+/// Gives the handler the body while keeping a handle to it.
 pub(super) fn share(request: Request) -> (Request, Rest) {
     if request.body().is_end_stream() {
         return (request, Rest(None));
@@ -54,7 +54,7 @@ pub(super) fn share(request: Request) -> (Request, Rest) {
 }
 
 impl Rest {
-    /// Reads the rest and throws it away, beside the answer.
+    /// Drains the rest in the background while the response is sent.
     pub(super) fn discard(self) {
         let Some(mut body) = self.0.filter(|body| !body.is_end_stream()) else { return };
         tokio::spawn(tokio::time::timeout(LONGEST, async move {

@@ -1,4 +1,4 @@
-//! The certificate authority of the cluster: created once, signs certificates of nodes and operators.
+//! The cluster's CA. It is created once and signs the certificates of nodes and operators.
 
 use std::fmt;
 
@@ -15,54 +15,46 @@ use stack_model::{NodeId, NodeRole};
 use time::{Duration, OffsetDateTime};
 use zeroize::Zeroizing;
 
-/// How long the authority itself is valid: its certificate is pinned by every member.
+/// The CA's validity period. It is long because every member pins its certificate.
 const AUTHORITY_LIFE: Duration = Duration::days(20 * 365);
-/// Clocks of hosts may differ by so much when a certificate is new.
+/// New certificates are backdated by this much to tolerate clock skew.
 const BACKDATE: Duration = Duration::hours(1);
 
-/// Why a certificate cannot be made.
+/// An error issuing a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum IssueError {
     /// The certificate signing request cannot be read, or is not signed by its own key.
     #[error("the certificate signing request is not valid")]
     Request(#[source] rcgen::Error),
-    /// The stored certificate or key of the authority cannot be used.
+    /// The CA's stored certificate or key is invalid.
     #[error("the cluster's certificate authority cannot be read")]
     Authority(#[source] rcgen::Error),
-    /// Making a key or a signature failed.
-    #[error("cannot make a certificate")]
+    /// Key generation or signing failed.
+    #[error("cannot issue a certificate")]
     Sign(#[source] rcgen::Error),
-    /// An operator's name that logs could not show.
-    #[error("`{name}` cannot be the name of an operator: use 1 to 64 letters, digits, `.`, `_`, `-` or `@`")]
-    Name {
-        /// Its name.
-        name: String,
-    },
+    /// An operator name that is not safe to log.
+    #[error("`{name}` is not a valid operator name: use 1 to 64 letters, digits, `.`, `_`, `-` or `@`")]
+    Name { name: String },
 }
 
-/// Whom a certificate is for.
+/// The subject of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
-    /// A host. Its certificate serves both directions.
-    Node {
-        /// Id of the node.
-        id: NodeId,
-        /// As what it joined.
-        role: NodeRole,
-    },
-    /// The registry of a host. Its certificate is for clients outside of the cluster.
+    /// A host. Its certificate is valid for both client and server authentication.
+    Node { id: NodeId, role: NodeRole },
+    /// A host's registry. Its certificate is for clients outside the cluster.
     Registry {
         /// Host names and addresses that clients use.
         names: Vec<String>,
     },
     /// A person or a program with full rights.
     Operator {
-        /// What the logs show.
+        /// The name shown in logs.
         name: String,
     },
 }
 
-/// The authority with its key.
+/// The CA with its private key.
 pub struct Authority {
     certificate_pem: String,
     certificate: CertificateDer<'static>,
@@ -93,10 +85,7 @@ fn name(common: &str, unit: &str, organization: &str) -> DistinguishedName {
 }
 
 impl Authority {
-    /// A new one, for a new cluster. Answers its private key as PEM (PKCS #8) beside it.
-    ///
-    /// # Errors
-    /// When no key can be made.
+    /// Creates the CA for a new cluster. Also returns its private key as PEM (PKCS #8).
     pub fn create(cluster_id: &str, now: OffsetDateTime) -> Result<(Self, Zeroizing<String>), IssueError> {
         let key = KeyPair::generate().map_err(IssueError::Sign)?;
         let mut params = CertificateParams::default();
@@ -111,10 +100,7 @@ impl Authority {
         Ok((Self::load(&certificate.pem(), &key_pem, cluster_id)?, key_pem))
     }
 
-    /// The one that was made before.
-    ///
-    /// # Errors
-    /// When certificate or key cannot be read.
+    /// Loads an existing CA.
     pub fn load(certificate_pem: &str, key_pem: &str, cluster_id: &str) -> Result<Self, IssueError> {
         let key = KeyPair::from_pem(key_pem).map_err(IssueError::Authority)?;
         let issuer = Issuer::from_ca_cert_pem(certificate_pem, key).map_err(IssueError::Authority)?;
@@ -123,22 +109,17 @@ impl Authority {
         Ok(Self { certificate_pem: certificate_pem.to_owned(), certificate, cluster_id: cluster_id.to_owned(), issuer })
     }
 
-    /// PEM.
     #[must_use]
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// DER.
     #[must_use]
     pub const fn certificate(&self) -> &CertificateDer<'static> {
         &self.certificate
     }
 
-    /// Certifies the key of a signing request (PEM). Nothing but the key is taken from the request. Answers PEM.
-    ///
-    /// # Errors
-    /// See [`IssueError`].
+    /// Issues a PEM certificate for the key of a PEM signing request. Only the key is taken from the request.
     pub fn issue(
         &self,
         request_pem: &str,
@@ -185,11 +166,11 @@ impl Authority {
     }
 }
 
-/// Who a host is that joins with this request: its identifier is made of its key, so that nobody else can join as the same
-/// and the host itself can, when the answer to its first request was lost.
+/// Derives a joining host's node id from the key in its request. No other host can then claim that id, and the host
+/// itself can retry if the response to its first request was lost.
 ///
 /// # Errors
-/// When the request is none, or was not made with its key.
+/// Fails if the request is invalid or not signed by its own key.
 pub fn node_of(request_pem: &str) -> Result<NodeId, IssueError> {
     let request = CertificateSigningRequestParams::from_pem(request_pem).map_err(IssueError::Request)?;
     let digest = Sha256::digest(rcgen::PublicKeyData::der_bytes(&request.public_key));
@@ -197,20 +178,14 @@ pub fn node_of(request_pem: &str) -> Result<NodeId, IssueError> {
     Ok(NodeId::from_bits(bits))
 }
 
-/// The request to certify a key, both PEM.
-///
-/// # Errors
-/// When the key is none.
+/// Creates a signing request for a key. Both are PEM.
 pub fn request_for(key: &str) -> Result<String, IssueError> {
     let key = KeyPair::from_pem(key).map_err(IssueError::Sign)?;
     let request = CertificateParams::default().serialize_request(&key).map_err(IssueError::Sign)?;
     request.pem().map_err(IssueError::Sign)
 }
 
-/// A new key and the request to certify it, both PEM.
-///
-/// # Errors
-/// When no key can be made.
+/// Generates a key and a signing request for it, both PEM.
 pub fn new_key() -> Result<(Zeroizing<String>, String), IssueError> {
     let key = KeyPair::generate().map_err(IssueError::Sign)?;
     let request = CertificateParams::default().serialize_request(&key).map_err(IssueError::Sign)?;

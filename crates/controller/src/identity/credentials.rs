@@ -22,28 +22,27 @@ use super::verifier::AlsoEnded;
 
 const FILE: &str = "identity.json";
 
-/// What a member of a cluster is, as kept in its state directory (one file, mode 0600).
+/// A member's identity, stored in its state directory (one file, mode 0600).
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeIdentity {
-    /// Id of the cluster.
     pub cluster_id: String,
-    /// Drawn when it joined.
+    /// Generated when it joined.
     pub node: NodeId,
-    /// As its certificate says.
+    /// The role in its certificate.
     pub role: NodeRole,
-    /// For a controller: who it is to Raft.
+    /// The Raft id, for a controller.
     #[serde(default)]
     pub raft_id: Option<u64>,
     /// PEM.
     pub certificate: String,
     /// PEM (PKCS #8).
     pub key: String,
-    /// The authority's, PEM.
+    /// The cluster's CA certificate, PEM.
     pub ca_certificate: String,
-    /// Where other hosts reach this one, as it was said when it became a member.
+    /// The advertised address that this host joined with.
     #[serde(default)]
     pub address: Option<std::net::SocketAddr>,
-    /// Controllers that were known last.
+    /// The last known controller addresses.
     #[serde(default)]
     pub controllers: Vec<std::net::SocketAddr>,
 }
@@ -65,51 +64,35 @@ pub enum CredentialsError {
     /// The file cannot be read or written.
     #[error("cannot {action} {}", path.display())]
     File {
-        /// The operation.
         action: &'static str,
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The file is not what was written.
-    #[error("{} is damaged", path.display())]
+    /// The file is corrupt.
+    #[error("{} is corrupt", path.display())]
     Damaged {
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: serde_json::Error,
     },
-    /// A text that is no certificate or key.
+    /// An invalid PEM certificate or key.
     #[error("{what} cannot be read")]
-    Pem {
-        /// The subject, as the message names it.
-        what: &'static str,
-    },
-    /// The certificate does not say who its holder is.
+    Pem { what: &'static str },
+    /// The certificate has no valid subject.
     #[error("the node's own certificate cannot be used")]
     Peer(#[from] PeerError),
-    /// The certificate is somebody else's.
+    /// The certificate belongs to another peer.
     #[error("the node's own certificate is for {found}")]
-    Foreign {
-        /// The value that was found.
-        found: Peer,
-    },
-    /// TLS refuses them.
-    #[error("certificate and key cannot be used for TLS")]
+    Foreign { found: Peer },
+    #[error("the certificate and key cannot be used for TLS")]
     Tls(#[from] rustls::Error),
-    /// TLS refuses the authority.
-    #[error("the authority's certificate cannot be used for TLS")]
+    #[error("the CA certificate cannot be used for TLS")]
     Verifier(#[from] rustls::server::VerifierBuilderError),
 }
 
 impl NodeIdentity {
-    /// Reads it; `None` when this host is in no cluster.
-    ///
-    /// # Errors
-    /// See [`CredentialsError`].
+    /// Loads the identity, or returns `None` if this host is not in a cluster.
     pub fn load(state_directory: &Path) -> Result<Option<Self>, CredentialsError> {
         let path = state_directory.join(FILE);
         match std::fs::read(&path) {
@@ -121,10 +104,7 @@ impl NodeIdentity {
         }
     }
 
-    /// Writes it, whole or not at all.
-    ///
-    /// # Errors
-    /// See [`CredentialsError`].
+    /// Saves the identity atomically.
     pub fn save(&self, state_directory: &Path) -> Result<(), CredentialsError> {
         let path = state_directory.join(FILE);
         let write = || {
@@ -134,10 +114,7 @@ impl NodeIdentity {
         write().map_err(|source| CredentialsError::File { action: "write", path: path.clone(), source })
     }
 
-    /// When its certificate becomes valid and when it ends, in seconds since the Unix epoch.
-    ///
-    /// # Errors
-    /// When the certificate cannot be read.
+    /// The start and end of its certificate's validity, in seconds since the Unix epoch.
     pub fn validity(&self) -> Result<(i64, i64), CredentialsError> {
         let der = CertificateDer::from_pem_slice(self.certificate.as_bytes())
             .map_err(|_unreadable| CredentialsError::Pem { what: "the node's own certificate" })?;
@@ -146,7 +123,7 @@ impl NodeIdentity {
         Ok((validity.not_before.timestamp(), validity.not_after.timestamp()))
     }
 
-    /// For the typed client.
+    /// Converts to the identity type of the API client.
     #[must_use]
     pub fn client_identity(&self) -> stack_api::Identity {
         stack_api::Identity {
@@ -157,7 +134,7 @@ impl NodeIdentity {
     }
 }
 
-/// Presents whatever certificate is current. Shared by the listener and all outgoing connections.
+/// Presents the current certificate. Shared by the listener and all outgoing connections.
 #[derive(Debug)]
 struct Current(RwLock<Arc<CertifiedKey>>);
 
@@ -189,7 +166,7 @@ pub struct Credentials {
     identity: RwLock<Arc<NodeIdentity>>,
     current: Arc<Current>,
     roots: Arc<RootCertStore>,
-    /// Held by who changes the identity: the file has one writer at a time.
+    /// Serializes identity changes, so that the file has one writer at a time.
     changing: Mutex<()>,
 }
 
@@ -209,7 +186,7 @@ fn certified(identity: &NodeIdentity) -> Result<Arc<CertifiedKey>, CredentialsEr
     }
     let key = PrivateKeyDer::from_pem_slice(identity.key.as_bytes())
         .map_err(|_unreadable| CredentialsError::Pem { what: "the node's private key" })?;
-    // The authority goes along, so that a host that joins can compare it with its token.
+    // Include the CA certificate, so that a joining host can check it against its token.
     let chain = vec![certificate, authority(identity)?];
     let key = CertifiedKey::new(chain, provider().key_provider.load_private_key(key)?);
     key.keys_match()?;
@@ -218,14 +195,11 @@ fn certified(identity: &NodeIdentity) -> Result<Arc<CertifiedKey>, CredentialsEr
 
 fn authority(identity: &NodeIdentity) -> Result<CertificateDer<'static>, CredentialsError> {
     CertificateDer::from_pem_slice(identity.ca_certificate.as_bytes())
-        .map_err(|_unreadable| CredentialsError::Pem { what: "the authority's certificate" })
+        .map_err(|_unreadable| CredentialsError::Pem { what: "the CA certificate" })
 }
 
 impl Credentials {
-    /// Checks that certificate, key and authority are what they should be.
-    ///
-    /// # Errors
-    /// See [`CredentialsError`].
+    /// Validates the certificate, the key and the CA certificate.
     pub fn new(identity: NodeIdentity) -> Result<Self, CredentialsError> {
         let mut roots = RootCertStore::empty();
         roots.add(authority(&identity)?)?;
@@ -238,25 +212,22 @@ impl Credentials {
         })
     }
 
-    /// The digest of the cluster's authority, as join tokens have it.
-    ///
-    /// # Errors
-    /// See [`CredentialsError`].
+    /// The digest of the CA certificate, as used in join tokens.
     pub fn authority_digest(&self) -> Result<[u8; 32], CredentialsError> {
         authority(&self.identity()).map(|authority| authority_digest(&authority))
     }
 
-    /// What this host is now.
+    /// The current identity.
     #[must_use]
     pub fn identity(&self) -> Arc<NodeIdentity> {
         Arc::clone(&self.identity.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Changes this host's identity, in the file and in use; new connections present a renewed certificate. Changes
-    /// from several tasks are made one after the other, each to what the last one left.
+    /// Changes this host's identity on disk and in memory; new connections present the new certificate. Concurrent
+    /// changes are serialized, each seeing the result of the previous one.
     ///
     /// # Errors
-    /// See [`CredentialsError`]. What cannot be used is not kept, and what was not kept is not used.
+    /// An invalid identity is not saved, and one that could not be saved is not used.
     pub fn change(
         &self,
         state_directory: &Path,
@@ -272,10 +243,8 @@ impl Credentials {
         Ok(())
     }
 
-    /// For the listener: a peer may have no certificate, or one that has ended, but a wrong one ends the connection.
-    ///
-    /// # Errors
-    /// When TLS refuses the authority.
+    /// The listener's TLS configuration. A peer may have no certificate or an expired one, but an invalid one fails the
+    /// handshake.
     pub fn server_config(&self) -> Result<ServerConfig, CredentialsError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider())
             .allow_unauthenticated()
@@ -289,10 +258,8 @@ impl Credentials {
         Ok(config)
     }
 
-    /// For the registry of this host: clients need no certificate, and those of the cluster are checked. `chain` and `key` are PEM.
-    ///
-    /// # Errors
-    /// When certificate or key cannot be used.
+    /// The TLS configuration for this host's registry. Client certificates are optional, and the cluster's are
+    /// verified. `chain` and `key` are PEM.
     pub fn registry_config(&self, chain: &str, key: &str) -> Result<ServerConfig, CredentialsError> {
         let verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&self.roots), provider())
             .allow_unauthenticated()
@@ -310,10 +277,7 @@ impl Credentials {
         Ok(config)
     }
 
-    /// For calls to other hosts of the cluster, over HTTP/2.
-    ///
-    /// # Errors
-    /// When TLS refuses the authority.
+    /// The TLS configuration for HTTP/2 calls to other hosts of the cluster.
     pub fn client_config(&self) -> Result<ClientConfig, CredentialsError> {
         let mut config = ClientConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&rustls::version::TLS13])?
@@ -329,7 +293,7 @@ mod tests {
     use super::*;
     use crate::identity::authority::{Authority, Subject, new_key};
 
-    /// A worker's identity, certified just now.
+    /// A worker's identity with a fresh certificate.
     fn identity() -> NodeIdentity {
         let now = time::OffsetDateTime::now_utc();
         let (authority, _) = Authority::create("test", now).unwrap();
@@ -350,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn changes_from_several_tasks_are_all_kept() {
+    fn concurrent_changes_are_all_saved() {
         let place = tempfile::tempdir().unwrap();
         let credentials = Credentials::new(identity()).unwrap();
         std::thread::scope(|scope| {
@@ -368,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn what_cannot_be_used_is_not_kept() {
+    fn an_invalid_identity_is_not_saved() {
         let place = tempfile::tempdir().unwrap();
         let first = identity();
         let credentials = Credentials::new(first.clone()).unwrap();

@@ -24,74 +24,56 @@ use super::authority::{self, IssueError};
 use super::credentials::{NodeIdentity, provider};
 use super::token::{JoinToken, TokenError, authority_digest};
 
-/// What is needed to join.
+/// The parameters of a join.
 #[derive(Debug)]
 pub struct JoinTarget {
-    /// As `stack cluster token` printed it.
+    /// The join token from `stack cluster token`.
     pub token: String,
-    /// Controllers of the cluster; the first that answers is taken.
+    /// Controllers of the cluster; the first one that responds is used.
     pub controllers: Vec<SocketAddr>,
-    /// Where other hosts reach this one.
+    /// The address to advertise to other hosts.
     pub address: SocketAddr,
-    /// Status of this host.
     pub description: NodeDescription,
 }
 
 /// Why a host could not join.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
-    /// The token is not one.
     #[error(transparent)]
     Token(#[from] TokenError),
-    /// No controller was named.
-    #[error("no controller to join is named: give the address of at least one")]
+    #[error("no controller address was given: specify at least one")]
     NoController,
-    /// The host that answered is not of the cluster that the token was made for.
-    #[error("{controller} is not a controller of the cluster that this token was made for")]
-    WrongCluster {
-        /// Who answered.
-        controller: SocketAddr,
-    },
-    /// Nobody answered.
+    /// The responding host does not belong to the token's cluster.
+    #[error("{controller} is not a controller of the cluster that issued this token")]
+    WrongCluster { controller: SocketAddr },
+    /// No controller responded.
     #[error("cannot reach the controller {controller}: {reason}")]
     Unreachable {
-        /// Who was tried last.
+        /// The last controller tried.
         controller: SocketAddr,
-        /// The reason, for people.
         reason: String,
     },
-    /// The cluster said no.
-    #[error("the controller {controller} refused")]
+    #[error("the controller {controller} rejected the join")]
     Refused {
-        /// The controller.
         controller: SocketAddr,
-        /// The cause.
         #[source]
         source: Box<ErrorBody>,
     },
-    /// The answer is not what the contract says.
-    #[error("the answer of the controller {controller} cannot be understood: {reason}")]
-    Answer {
-        /// The controller.
-        controller: SocketAddr,
-        /// The reason, for people.
-        reason: String,
-    },
-    /// No key could be made.
-    #[error("cannot make a key")]
+    /// The response violates the API contract.
+    #[error("the response from the controller {controller} is invalid: {reason}")]
+    Answer { controller: SocketAddr, reason: String },
+    #[error("cannot generate a key")]
     Key(#[from] IssueError),
-    /// Who this host will be cannot be kept.
-    #[error("cannot keep {}", path.display())]
+    /// The pending identity cannot be saved.
+    #[error("cannot save {}", path.display())]
     Keep {
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
 }
 
-/// Trusts the authority that has the digest, and nobody else.
+/// Trusts only the CA with the pinned digest.
 #[derive(Debug)]
 struct Pinned {
     digest: [u8; 32],
@@ -164,8 +146,8 @@ fn reason(error: &reqwest::Error) -> String {
     innermost.to_string()
 }
 
-/// Who a host will be that joins. Kept from before it asks until it is a member: an answer that was lost is asked for
-/// again, and no second member is made of the same host.
+/// The pending identity of a joining host. It is saved before the request and kept until the join completes, so a retry
+/// after a lost response does not create a second member.
 #[derive(Serialize, Deserialize)]
 pub struct Candidate {
     key: String,
@@ -175,18 +157,12 @@ pub struct Candidate {
 impl Candidate {
     const FILE: &str = "joining.json";
 
-    /// The one that is kept in the directory, or a new one, which is kept from now on.
-    ///
-    /// # Errors
-    /// It cannot be read or written.
+    /// Loads the pending identity from the directory, or creates and saves a new one.
     pub fn take(state_directory: &Path) -> Result<Self, JoinError> {
         Self::take_with(state_directory, None)
     }
 
-    /// The same for a host that was a member before, and keeps its key. Its controller begins as a new one.
-    ///
-    /// # Errors
-    /// It cannot be read or written.
+    /// Like `take`, for a previous member, which keeps its key. Its controller starts from scratch.
     pub fn again(state_directory: &Path, former: &NodeIdentity) -> Result<Self, JoinError> {
         Self::take_with(state_directory, Some(&former.key))
     }
@@ -195,7 +171,7 @@ impl Candidate {
         let path = state_directory.join(Self::FILE);
         let fail = |source| JoinError::Keep { path: path.clone(), source };
         match std::fs::read(&path) {
-            // One that was cut short was never used.
+            // A truncated file was never used, so it can be replaced.
             Ok(bytes) => match serde_json::from_slice::<Self>(&bytes) {
                 Ok(kept)
                     if authority::request_for(&kept.key).is_ok() && former.is_none_or(|former| former == kept.key) =>
@@ -222,7 +198,7 @@ impl Candidate {
         Ok(candidate)
     }
 
-    /// It is a member now.
+    /// Deletes the pending identity once the host is a member.
     pub fn forget(state_directory: &Path) {
         if let Err(error) = std::fs::remove_file(state_directory.join(Self::FILE)) {
             tracing::warn!(%error, file = Self::FILE, "the temporary key of the join could not be removed");
@@ -230,11 +206,11 @@ impl Candidate {
     }
 }
 
-/// Joins, and answers the identity that this host has from now on. The caller saves it. `former`: the identity of a host that was a
+/// Joins a cluster and returns this host's new identity, which the caller saves. `former` is the identity of a previous
 /// member of the same cluster.
 ///
 /// # Errors
-/// See [`JoinError`]; the controllers are tried in turn, and the last failure is answered.
+/// The controllers are tried in turn, and the last failure is returned.
 pub async fn join(
     target: &JoinTarget,
     candidate: &Candidate,
@@ -296,7 +272,7 @@ async fn ask(
             let certificate = CertificateDer::from_pem_slice(former.certificate.as_bytes());
             let key = PrivateKeyDer::from_pem_slice(former.key.as_bytes());
             let (Ok(certificate), Ok(key)) = (certificate, key) else {
-                return Err(unclear("the former certificate of this host cannot be read".to_owned()));
+                return Err(unclear("the previous certificate of this host cannot be read".to_owned()));
             };
             tls.with_client_auth_cert(vec![certificate], key).map_err(|error| unreachable(error.to_string()))?
         }
@@ -326,7 +302,7 @@ async fn ask(
     }
     let answer: JoinResponse = serde_json::from_slice(&bytes).map_err(|error| unclear(error.to_string()))?;
     let authority = CertificateDer::from_pem_slice(answer.ca_certificate.as_bytes())
-        .map_err(|error| unclear(format!("its authority's certificate: {error}")))?;
+        .map_err(|error| unclear(format!("its CA certificate: {error}")))?;
     if authority_digest(&authority) != *token.authority() {
         return Err(JoinError::WrongCluster { controller });
     }

@@ -1,5 +1,5 @@
-//! The id of this start of the daemon, and whether the cluster accepts it for the node. A copied disk creates two hosts with one
-//! identity; the second one must not run tasks or vote.
+//! The daemon's incarnation id, and whether the cluster accepts it for the node. A cloned disk creates two hosts with
+//! the same identity; the second one must not run tasks or vote.
 
 use std::io::{self};
 use std::net::SocketAddr;
@@ -15,16 +15,16 @@ use stack_api::{Client, ClientError, Endpoint, ErrorCode, routes};
 use super::NodeIdentity;
 
 const FILE: &str = "lives.json";
-/// The number of starts that are remembered: those that no controller heard of, and one that it did.
+/// The number of incarnations remembered, enough to cover those that no controller saw plus one that it did.
 const REMEMBERED: usize = 16;
-/// The controllers have this long to answer. Without an answer the host goes on: it may be needed for there to be one.
+/// The timeout for the controllers' response. Without one the host continues, because it may be needed for quorum.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Begins a new life. Answers, too, whether the disk took it: without that, the next one may have to wait until this one is
-/// silent.
+/// Starts a new incarnation. Also returns whether it was saved; if not, the next one may have to wait until this one
+/// times out.
 pub fn begin(state_directory: &Path, address: SocketAddr) -> (Life, io::Result<()>) {
     let path = state_directory.join(FILE);
-    // What is missing or damaged is no reason not to start.
+    // A missing or corrupt file must not prevent startup.
     let mut after: Vec<u64> =
         std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
     after.truncate(REMEMBERED);
@@ -37,18 +37,18 @@ pub fn begin(state_directory: &Path, address: SocketAddr) -> (Life, io::Result<(
     (Life { id, after, known_for: 0, address }, kept)
 }
 
-/// What the cluster says to a life.
+/// The cluster's response to an incarnation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Claim {
-    /// It speaks for the node.
+    /// It represents the node.
     Admitted,
-    /// The cluster does not take it: why, in the leader's words, and the remedy.
+    /// It was rejected, with the leader's message and hint.
     Refused(String),
-    /// No leader could be asked.
+    /// No leader was reachable.
     Unanswered,
 }
 
-/// Asks the other controllers whether this life may speak for the node.
+/// Asks the other controllers whether this incarnation may represent the node.
 pub async fn claim(identity: &NodeIdentity, life: &Life) -> Claim {
     let others = identity.controllers.iter().filter(|address| **address != life.address);
     let mut asked: FuturesUnordered<_> = others.map(|address| ask(identity, life, *address)).collect();
@@ -65,7 +65,7 @@ pub async fn claim(identity: &NodeIdentity, life: &Life) -> Claim {
 
 async fn ask(identity: &NodeIdentity, life: &Life, controller: SocketAddr) -> Claim {
     let mut controller = controller;
-    // A follower names the leader.
+    // A follower redirects to the leader.
     for _attempt in 0..2 {
         let request = HeartbeatRequest { node: identity.node, life: Some(life.clone()) };
         let endpoint = Endpoint::Controllers(vec![controller]);
@@ -84,7 +84,7 @@ async fn ask(identity: &NodeIdentity, life: &Life, controller: SocketAddr) -> Cl
                 let remedy = body.hint.iter().map(|hint| format!("; {hint}"));
                 return Claim::Refused(std::iter::once(body.message.clone()).chain(remedy).collect());
             }
-            // An older version does not know of lives; what else a member is refused for its session finds out.
+            // Older versions do not support incarnations. Any other rejection is detected later by the session.
             (ErrorCode::BadRequest | ErrorCode::Forbidden, _) => return Claim::Admitted,
             (ErrorCode::NotLeader, Some(Ok(leader))) if leader != life.address => controller = leader,
             _ => return Claim::Unanswered,
@@ -98,7 +98,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_start_follows_on_those_before_it_on_the_same_disk() {
+    fn each_incarnation_lists_its_predecessors_on_the_same_disk() {
         let directory = tempfile::tempdir().unwrap();
         let address = ([192, 0, 2, 1], 4600).into();
         let lives: Vec<Life> = (0..20).map(|_start| begin(directory.path(), address).0).collect();

@@ -5,26 +5,22 @@ use std::fmt;
 use stack_model::{NodeId, NodeRole};
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-/// Who speaks.
+/// The authenticated caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Peer {
-    /// A host of the cluster. Whether it is still a member must be looked up.
+    /// A host of the cluster. Its current membership must be checked separately.
     Node {
-        /// Id of the node.
         id: NodeId,
-        /// As what it joined.
+        /// The role in its certificate.
         role: NodeRole,
     },
     /// A person or program with an operator's certificate.
-    Operator {
-        /// Its name.
-        name: String,
-    },
-    /// Whoever may open the local socket.
+    Operator { name: String },
+    /// Any process that can open the local socket.
     LocalSocket,
-    /// A connection without a certificate: good for joining alone.
+    /// A connection without a certificate, which may only join.
     Anonymous,
-    /// Who has a certificate that has ended. A node may renew it, and nothing else.
+    /// A peer with an expired certificate. A node may only renew it.
     Ended(Box<Peer>),
 }
 
@@ -40,7 +36,7 @@ impl fmt::Display for Peer {
     }
 }
 
-/// A certificate of ours that does not say who its holder is.
+/// A certificate from our CA without a valid subject.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// Not X.509.
@@ -48,23 +44,17 @@ pub enum PeerError {
     Unreadable,
     /// A field of the subject is missing or has an unknown value.
     #[error("the certificate's subject has no valid {field}")]
-    Subject {
-        /// Name of the field.
-        field: &'static str,
-    },
+    Subject { field: &'static str },
 }
 
-/// When a certificate (DER) ends, in seconds since the Unix epoch.
-///
-/// # Errors
-/// When it is none.
+/// The expiry time of a DER certificate, in seconds since the Unix epoch.
 pub fn valid_until(der: &[u8]) -> Result<i64, PeerError> {
     let (_, certificate) = X509Certificate::from_der(der).map_err(|_unreadable| PeerError::Unreadable)?;
     Ok(certificate.validity().not_after.timestamp())
 }
 
 impl Peer {
-    /// The holder of the certificate, also of one that has ended.
+    /// The certificate's holder, even if it has expired.
     #[must_use]
     pub fn holder(&self) -> &Self {
         match self {
@@ -73,16 +63,13 @@ impl Peer {
         }
     }
 
-    /// Who speaks with this certificate (DER) at this time, in seconds since the Unix epoch.
-    ///
-    /// # Errors
-    /// See [`PeerError`].
+    /// The peer for a DER certificate at `now`, in seconds since the Unix epoch.
     pub fn now(der: &[u8], now: i64) -> Result<Self, PeerError> {
         let holder = Self::from_certificate(der)?;
         Ok(if valid_until(der)? < now { Self::Ended(Box::new(holder)) } else { holder })
     }
 
-    /// The host that speaks, also when its certificate has ended.
+    /// The calling node, even if its certificate has expired.
     #[must_use]
     pub fn node(&self) -> Option<(NodeId, NodeRole)> {
         match self {
@@ -92,10 +79,7 @@ impl Peer {
         }
     }
 
-    /// Reads the subject of a certificate (DER).
-    ///
-    /// # Errors
-    /// See [`PeerError`].
+    /// Parses the subject of a DER certificate.
     pub fn from_certificate(der: &[u8]) -> Result<Self, PeerError> {
         let (_, certificate) = X509Certificate::from_der(der).map_err(|_unreadable| PeerError::Unreadable)?;
         let subject = certificate.subject();

@@ -13,39 +13,38 @@ use tokio_util::sync::CancellationToken;
 use super::authority::{self, Authority, IssueError, Subject};
 use super::credentials::{Credentials, CredentialsError};
 
-/// A call to a controller has this long.
+/// The timeout for a call to a controller.
 const TIMEOUT: Duration = Duration::from_secs(15);
-/// The longest time between two attempts.
+/// The maximum backoff between attempts.
 const LONGEST_PAUSE: Duration = Duration::from_secs(60);
 
-/// Why a certificate was not renewed now.
+/// Why a renewal attempt failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RenewError {
-    /// No new key, or no certificate for it.
-    #[error("cannot make a key and its certificate")]
+    #[error("cannot generate a key and its certificate")]
     Key(#[from] IssueError),
-    /// No controller did it.
     #[error("no controller renewed the certificate")]
     Client(#[from] ClientError),
-    /// What came back cannot be used or kept.
+    /// The new certificate is invalid or cannot be saved.
     #[error("the renewed certificate cannot be used")]
     Credentials(#[from] CredentialsError),
 }
 
-/// When to renew a certificate that is valid in `from..until` (seconds since the Unix epoch), for a draw from 0 to 1.
+/// When to renew a certificate that is valid in `from..until` (seconds since the Unix epoch). `draw` is a random number
+/// from 0 to 1.
 #[must_use]
 pub fn renew_at(from: i64, until: i64, draw: f64) -> i64 {
-    #[allow(clippy::cast_precision_loss)] // seconds of a certificate's life are far below 2^52
+    #[allow(clippy::cast_precision_loss)] // a certificate's lifetime in seconds is far below 2^52
     let life = until.saturating_sub(from).max(0) as f64;
     #[allow(clippy::cast_possible_truncation)] // at most 80 % of a difference of two i64
     let after = (life * (0.5 + 0.3 * draw.clamp(0.0, 1.0))) as i64;
     from.saturating_add(after)
 }
 
-/// Asks a controller for a new certificate, with a new key, keeps it and takes it into use.
+/// Requests a certificate for a new key from a controller, saves it and starts using it.
 ///
 /// # Errors
-/// See [`RenewError`]; the present certificate stays in use then.
+/// On failure the current certificate stays in use.
 pub async fn renew(credentials: &Credentials, state_directory: &std::path::Path) -> Result<(), RenewError> {
     let identity = credentials.identity();
     let (key, certificate_request) = authority::new_key()?;
@@ -61,11 +60,8 @@ pub async fn renew(credentials: &Credentials, state_directory: &std::path::Path)
     Ok(())
 }
 
-/// Certifies a controller whose certificate has ended, with the authority's key that is in its state: no host would hear it
-/// otherwise, and without it there may be no controller to ask. Answers whether that was necessary.
-///
-/// # Errors
-/// See [`RenewError`].
+/// Issues a certificate to a controller whose own has expired, using the CA key in its state. Otherwise no host would
+/// accept it, and there may be no other controller to ask. Returns whether that was necessary.
 pub fn certify_itself(
     credentials: &Credentials,
     state_directory: &std::path::Path,
@@ -87,17 +83,17 @@ pub fn certify_itself(
     Ok(true)
 }
 
-/// Renews this host's certificate again and again, until told to stop.
+/// Keeps renewing this host's certificate until stopped.
 pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBuf, stop: CancellationToken) {
     let mut pause = Duration::ZERO;
-    // Drawn once: each node has its own point, and keeps it however often it looks.
+    // Choose the jitter once, so that repeated checks do not shift the renewal time.
     let draw: f64 = rand::rng().random();
     loop {
         let wait = match credentials.identity().validity() {
             Ok((from, until)) => {
                 let due = renew_at(from, until, draw);
                 let now = time::OffsetDateTime::now_utc().unix_timestamp();
-                // A clock may be set: it is looked at again after an hour at most.
+                // Recheck at least hourly, in case the clock is changed.
                 Duration::from_secs(u64::try_from(due - now).unwrap_or(0).min(3600)).max(pause)
             }
             Err(error) => {
@@ -117,7 +113,7 @@ pub async fn keep_renewed(credentials: Arc<Credentials>, state_directory: PathBu
                     Duration::ZERO
                 }
                 Err(error) => {
-                    tracing::warn!(%error, "the node's certificate was not renewed: trying again");
+                    tracing::warn!(%error, "could not renew the node's certificate: retrying");
                     (pause * 2).clamp(Duration::from_secs(1), LONGEST_PAUSE)
                 }
             },

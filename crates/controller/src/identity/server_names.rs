@@ -4,7 +4,8 @@ use std::net::IpAddr;
 
 use x509_parser::extensions::GeneralName;
 
-/// The DNS names and addresses of the first certificate of a PEM file. Wildcards are left out: they fit other servers, too.
+/// The DNS names and addresses of the first certificate in a PEM file. Wildcards are omitted because they also match
+/// other servers.
 #[must_use]
 pub fn server_names(pem: &[u8]) -> Option<Vec<String>> {
     let mut blocks = x509_parser::pem::Pem::iter_from_buffer(pem).map_while(Result::ok);

@@ -1,7 +1,7 @@
-//! Pure. Join tokens: `STK-1-<SHA-256 of the authority's certificate>-<secret>`, both in base 36.
+//! Pure. Join tokens: `STK-1-<SHA-256 of the CA certificate>-<secret>`, both in base 36.
 //!
-//! The first part lets the joining host verify the cluster before it sends the secret. Tokens are stored unhashed in the
-//! replicated state, because `stack cluster token` prints them again.
+//! The first part lets the joining host verify the cluster before it sends the secret. Tokens are stored unhashed in
+//! the replicated state, because `stack cluster token` prints them again.
 
 use std::fmt;
 use std::str::FromStr;
@@ -16,18 +16,18 @@ const DIGEST_DIGITS: usize = 50;
 /// 128 bits.
 const SECRET_DIGITS: usize = 25;
 
-/// A text that is no join token.
+/// An invalid join token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TokenError {
-    /// Another thing altogether.
-    #[error("this is not a join token: one starts with `STK-1-`; `stack cluster token` on a controller shows it")]
+    /// The prefix is missing.
+    #[error("this is not a join token: a token starts with `STK-1-`; `stack cluster token` on a controller shows it")]
     NotAToken,
-    /// Cut off or mistyped.
-    #[error("this join token is not complete: copy it whole from `stack cluster token`")]
+    /// Truncated or mistyped.
+    #[error("this join token is incomplete: copy all of it from `stack cluster token`")]
     Incomplete,
 }
 
-/// What lets a host become a member. `Debug` does not print it.
+/// The credential for joining a cluster. Redacted in `Debug` output.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
     authority: [u8; 32],
@@ -40,14 +40,14 @@ impl fmt::Debug for JoinToken {
     }
 }
 
-/// The digest that a token names a cluster by.
+/// The CA digest by which a token identifies a cluster.
 #[must_use]
 pub fn authority_digest(certificate_der: &[u8]) -> [u8; 32] {
     Sha256::digest(certificate_der).into()
 }
 
 impl JoinToken {
-    /// For the cluster with this authority; the secret is 128 bits that the caller drew.
+    /// A token for the cluster with this CA. `secret` is 128 random bits from the caller.
     #[must_use]
     pub fn new(authority_certificate_der: &[u8], secret: u128) -> Self {
         let mut digits = [b'0'; SECRET_DIGITS];
@@ -56,13 +56,13 @@ impl JoinToken {
         Self { authority: authority_digest(authority_certificate_der), secret }
     }
 
-    /// Of the certificate of the cluster's authority.
+    /// The digest of the cluster's CA certificate.
     #[must_use]
     pub const fn authority(&self) -> &[u8; 32] {
         &self.authority
     }
 
-    /// The whole text, for a person.
+    /// The full token string, including the secret.
     #[must_use]
     pub fn reveal(&self) -> String {
         let mut digits = [b'0'; DIGEST_DIGITS];
@@ -72,7 +72,7 @@ impl JoinToken {
     }
 }
 
-/// Whether two tokens are the same, in a time that does not tell how much of them is.
+/// Compares two tokens in constant time.
 #[must_use]
 pub fn same_token(presented: &str, expected: &str) -> bool {
     presented.as_bytes().ct_eq(expected.as_bytes()).into()
@@ -133,7 +133,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_token_reads_back(certificate: Vec<u8>, secret: u128) {
+        fn every_token_round_trips(certificate: Vec<u8>, secret: u128) {
             let token = JoinToken::new(&certificate, secret);
             prop_assert_eq!(token.authority(), &authority_digest(&certificate));
             prop_assert_eq!(token.reveal().parse::<JoinToken>(), Ok(token.clone()));
@@ -142,14 +142,14 @@ mod tests {
         }
 
         #[test]
-        fn no_text_panics(text in ".{0,100}") {
+        fn arbitrary_input_does_not_panic(text in ".{0,100}") {
             let _ = text.parse::<JoinToken>();
             let _ = format!("STK-1-{text}").parse::<JoinToken>();
         }
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn invalid_tokens_get_specific_errors() {
         assert_eq!("SWMTKN-1-a-b".parse::<JoinToken>(), Err(TokenError::NotAToken));
         assert_eq!("STK-1-abc-def".parse::<JoinToken>(), Err(TokenError::Incomplete));
         let too_large = format!("STK-1-{}-{}", "z".repeat(DIGEST_DIGITS), "0".repeat(SECRET_DIGITS));
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_are_compared_whole() {
+    fn tokens_are_compared_in_full() {
         assert!(same_token("STK-1-a-b", "STK-1-a-b"));
         assert!(!same_token("STK-1-a-b", "STK-1-a-c"));
         assert!(!same_token("", "STK-1-a-b"));

@@ -11,8 +11,8 @@ use rustls_pki_types::{CertificateDer, UnixTime};
 
 use super::peer;
 
-/// Asks another verifier, as of the certificate's last second if that is over. Who relies on a peer must ask
-/// [`Peer::now`](super::Peer::now) for it.
+/// Wraps a verifier, and checks an expired certificate as of its last valid second. Callers must use
+/// [`Peer::now`](super::Peer::now) before trusting the peer.
 #[derive(Debug)]
 pub(super) struct AlsoEnded(pub Arc<dyn ClientCertVerifier>);
 

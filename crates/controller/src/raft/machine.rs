@@ -16,42 +16,38 @@ use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use super::snapshot::{self, SnapshotFile};
 use super::types::{LogId, Outcome, SnapshotMeta, StoredMembership, Types};
 
-/// Why an entry cannot be applied. It was committed by others, so this controller must stop rather than skip it.
+/// A committed entry cannot be applied. This controller must stop rather than skip it.
 #[derive(Debug, thiserror::Error)]
 #[error("entry {index} cannot be read: was it written by a newer version?")]
 pub struct ApplyEntryError {
-    /// Position in the log.
     pub index: u64,
-    /// The cause.
     #[source]
     pub source: serde_json::Error,
 }
 
-/// Writes the state that was current when it was made.
+/// Serializes the state as of the closure's creation.
 pub type WriteSnapshot = Box<dyn FnOnce() -> Result<Vec<u8>, serde_json::Error> + Send + Sync>;
 
-/// What is replicated. The same entries in the same order must make the same state everywhere.
+/// The replicated state machine. The same entries in the same order must produce the same state everywhere.
 pub trait Machine: Send + Sync + 'static {
-    /// Applies one entry and answers its proposer.
+    /// Applies one entry and returns the result for its proposer.
     ///
     /// # Errors
-    /// When this version cannot read the entry.
+    /// Fails if this version cannot decode the entry.
     fn apply(&mut self, index: u64, payload: &[u8]) -> Result<Bytes, ApplyEntryError>;
 
-    /// Called after a run of entries, for whoever watches.
+    /// Publishes the state to watchers after a batch of entries.
     fn publish(&mut self);
 
-    /// The state as of now. Called between entries and must be cheap; what it returns is called on another thread.
+    /// Captures the current state. Called between entries, so it must be cheap; the returned closure runs on another
+    /// thread.
     fn snapshot(&self) -> WriteSnapshot;
 
-    /// Replaces the state by that of a snapshot.
-    ///
-    /// # Errors
-    /// When the snapshot cannot be read.
+    /// Replaces the state with that of a snapshot.
     fn restore(&mut self, bytes: &[u8]) -> Result<(), serde_json::Error>;
 }
 
-/// The machine with what Raft must know about it.
+/// The state machine and its Raft metadata.
 pub struct MachineStore {
     machine: Box<dyn Machine>,
     directory: Arc<PathBuf>,
@@ -65,34 +61,27 @@ impl fmt::Debug for MachineStore {
     }
 }
 
-/// Why the last snapshot cannot be taken up.
+/// Why the last snapshot cannot be loaded.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenMachineError {
-    /// The file cannot be read, or is damaged.
+    /// The file is unreadable or corrupt.
     #[error("cannot read the last snapshot in {}", directory.display())]
     Snapshot {
-        /// Its directory.
         directory: PathBuf,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// The file is whole, but this version does not understand its content.
-    #[error("cannot understand the snapshot {}: was it written by a newer version?", path.display())]
+    /// The file is intact, but this version cannot decode it.
+    #[error("cannot decode the snapshot {}: was it written by a newer version?", path.display())]
     Restore {
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         #[source]
         source: serde_json::Error,
     },
 }
 
 impl MachineStore {
-    /// Takes up the last snapshot of a directory, which is made where it is missing.
-    ///
-    /// # Errors
-    /// See [`OpenMachineError`].
+    /// Loads the last snapshot from a directory, creating the directory if needed.
     pub fn open(directory: &Path, mut machine: Box<dyn Machine>) -> Result<Self, OpenMachineError> {
         let refused = |source| OpenMachineError::Snapshot { directory: directory.to_owned(), source };
         let (mut applied, mut membership) = (None, StoredMembership::default());
@@ -108,13 +97,13 @@ impl MachineStore {
         Ok(Self { machine, directory: Arc::new(directory.to_owned()), applied, membership })
     }
 
-    /// The machine itself, while Raft does not run.
+    /// Direct access to the machine, for use while Raft is not running.
     pub(super) fn machine(&mut self) -> &mut dyn Machine {
         &mut *self.machine
     }
 }
 
-/// One snapshot being made, while entries go on being applied.
+/// Builds one snapshot while entries continue to be applied.
 pub struct SnapshotBuilder {
     meta: SnapshotMeta,
     write: Option<WriteSnapshot>,
@@ -125,7 +114,7 @@ impl RaftSnapshotBuilder<Types> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<super::types::Snapshot, io::Error> {
-        let write = self.write.take().ok_or_else(|| io::Error::other("a snapshot builder builds once"))?;
+        let write = self.write.take().ok_or_else(|| io::Error::other("a snapshot builder can be used only once"))?;
         let (meta, directory) = (self.meta.clone(), Arc::clone(&self.directory));
         let file = tokio::task::spawn_blocking(move || {
             let body = write().map_err(io::Error::other)?;
@@ -165,7 +154,7 @@ impl RaftStateMachine<Types> for MachineStore {
             self.applied = Some(entry.log_id);
             answers.extend(responder.map(|responder| (responder, outcome)));
         }
-        // Whoever gets an answer must see its effect in what is published.
+        // Publish before responding, so that a proposer can read its own write.
         self.machine.publish();
         for (responder, outcome) in answers {
             responder.send(Outcome(outcome));

@@ -9,7 +9,7 @@ pub mod snapshot;
 pub mod types;
 pub mod wire;
 
-/// A running Raft node of ours.
+/// A running Raft node.
 pub type Raft = openraft::Raft<types::Types, machine::MachineStore>;
 
 #[cfg(test)]

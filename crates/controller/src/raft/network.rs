@@ -26,62 +26,57 @@ use super::types::{Member, RaftId, Snapshot, Types, Vote};
 use crate::mesh::{Mesh, MeshError};
 use crate::trouble::{Telling, Trouble};
 
-/// Where append requests go.
 pub const APPEND: &str = "/raft/append";
-/// Where vote requests go.
 pub const VOTE: &str = "/raft/vote";
-/// Where it is asked whether a vote would be given.
 pub const PRE_VOTE: &str = "/raft/prevote";
-/// Where snapshots go.
 pub const SNAPSHOT: &str = "/raft/snapshot";
-/// Where a leader says that another one shall take over.
+/// The route for leadership transfers.
 pub const TRANSFER: &str = "/raft/transfer";
-/// Where controllers only greet each other.
+/// The route for greetings, which exchange only addresses and clocks.
 pub const GREET: &str = "/raft/greet";
-/// The header that carries the sender's vote beside a snapshot.
+/// The header that carries the sender's vote with a snapshot.
 pub const VOTE_HEADER: &str = "x-stack-vote";
 
-/// A member has this long to make entries durable.
+/// The timeout for a member to make entries durable.
 const ENTRIES_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// A greeting may take this long.
 const GREET_TIMEOUT: Duration = Duration::from_secs(3);
-/// When nobody answers for so long, another address of the member is tried, if one is known.
+/// After this long without a response, another known address of the member is tried.
 const SILENCE: Duration = Duration::from_secs(1);
-/// A controller that says that this one is no member is asked again after this time, doubling ...
+/// The initial backoff after a controller reports that this one is not a member. It doubles each time.
 const FIRST_REFUSAL: Duration = Duration::from_millis(500);
-/// ... to this.
+/// The maximum backoff for that case.
 const LONGEST_REFUSAL: Duration = Duration::from_secs(60);
 
-/// What Raft does not know of the members, and what controllers say to each other beside it.
+/// Tracks member data that Raft does not, and exchanges it alongside Raft messages.
 pub trait Greeter: fmt::Debug + Send + Sync {
-    /// Where a member is reached now. Raft's configuration says where it was when it was last changed.
+    /// A member's current address. Raft's configuration may have an outdated one.
     fn address_of(&self, member: &Member) -> SocketAddr;
 
-    /// Nobody has answered at this address of a member for a while.
+    /// Reports that a member has not responded at this address for a while.
     fn silent(&self, node: NodeId, address: SocketAddr);
 
-    /// What goes along with a call or an answer.
+    /// The headers to send with a request or response.
     fn greeting(&self) -> http::HeaderMap;
 
-    /// What came along with a call or an answer.
+    /// Handles the headers received with a request or response.
     fn greeted(&self, node: NodeId, greeting: &http::HeaderMap);
 
-    /// The controllers went on without this one.
+    /// Reports that the cluster has continued without this controller.
     fn left_behind(&self, reason: &str);
 }
 
-/// How the calls to one member went.
+/// The connection status of one member.
 #[derive(Debug, Default)]
 struct Contact {
     trouble: Trouble,
-    /// Since when nobody answers at the address that is used now.
+    /// Since when the current address has not responded.
     silent_since: Option<Instant>,
-    /// It says that this controller is no member: not asked before then, and after which pause that was.
+    /// Set if it reported that this controller is not a member: the next retry time and the current backoff.
     refused: Option<(Instant, Duration)>,
 }
 
-/// Makes connections to members.
+/// Creates connections to members.
 #[derive(Debug, Clone)]
 pub struct Network {
     mesh: Mesh,
@@ -92,13 +87,12 @@ pub struct Network {
 }
 
 impl Network {
-    /// For this controller.
     #[must_use]
     pub fn new(mesh: Mesh, own: RaftId, snapshot_timeout: Duration, greeter: Arc<dyn Greeter>) -> Self {
         Self { mesh, own, snapshot_timeout, greeter, contacts: Arc::default() }
     }
 
-    /// Exchanges greetings with a member. Answers how long that took.
+    /// Exchanges greetings with a member, and returns the round-trip time.
     pub async fn greet(&self, target: RaftId, member: &Member) -> Option<Duration> {
         let connection = Connection { network: self.clone(), target, member: member.clone() };
         if connection.is_refused() {
@@ -118,7 +112,7 @@ impl Network {
                 connection.note(address, Some(&error));
                 None
             }
-            // An older version answers that there is no such thing.
+            // An older version responds with an error, which still measures the round trip.
             Ok(_) | Err(MeshError::Refused { .. } | MeshError::Answer { .. }) => Some(begun.elapsed()),
             Err(MeshError::Timeout { .. } | MeshError::Connect { .. } | MeshError::Broken { .. }) => None,
         }
@@ -137,7 +131,7 @@ impl RaftNetworkFactory<Types> for Network {
     }
 }
 
-/// The way to one member.
+/// The connection to one member.
 #[derive(Debug)]
 pub struct Connection {
     network: Network,
@@ -171,13 +165,13 @@ impl Connection {
         })
     }
 
-    /// It said lately that this controller is no member.
+    /// Whether it recently reported that this controller is not a member.
     fn is_refused(&self) -> bool {
         let refused = self.network.contact(self.target, |contact| contact.refused);
         refused.is_some_and(|(until, _)| Instant::now() < until)
     }
 
-    /// One call and its answer, each with a greeting.
+    /// Sends one request and receives its response, each with greeting headers.
     async fn exchange(
         &self,
         address: SocketAddr,
@@ -208,7 +202,7 @@ impl Connection {
         })
     }
 
-    /// Tells of trouble with this member, and of its end, not of every call that fails.
+    /// Logs when calls to this member start failing and recover, rather than every failure.
     fn note(&self, address: SocketAddr, failure: Option<&MeshError>) {
         let now = Instant::now();
         let is_silent = self.network.contact(self.target, |contact| {
@@ -239,13 +233,13 @@ impl Connection {
         let (node, error) =
             (self.member.node, failure.map(|failure| stack_api::error::full_text(failure)).unwrap_or_default());
         match telling {
-            Some(Telling::Begins) => tracing::warn!(%node, error, "another controller does not take part"),
+            Some(Telling::Begins) => tracing::warn!(%node, error, "another controller is unavailable"),
             Some(Telling::Lasts { span, failures }) => {
                 let seconds = span.as_secs();
-                tracing::warn!(%node, error, seconds, failures, "another controller still does not take part");
+                tracing::warn!(%node, error, seconds, failures, "another controller is still unavailable");
             }
             Some(Telling::Ends { span, failures }) => {
-                tracing::info!(%node, seconds = span.as_secs(), failures, "another controller takes part again");
+                tracing::info!(%node, seconds = span.as_secs(), failures, "another controller is available again");
             }
             None => {}
         }
@@ -282,7 +276,7 @@ impl Connection {
     }
 }
 
-/// A controller says that this one is no member.
+/// Whether the error says that this controller is not a member.
 fn is_exclusion(error: &MeshError) -> bool {
     matches!(error, MeshError::Refused { source, .. } if source.code == ErrorCode::Forbidden)
 }
@@ -297,8 +291,8 @@ impl RaftNetworkV2<Types> for Connection {
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
         let (body, cut) =
             super::wire::encode(&request).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;
-        // A heartbeat is worth nothing when it is late. Entries are: the receiver's disk may be slow for a moment, and sent
-        // again they would only make it slower.
+        // A late heartbeat is useless, but entries get more time: the receiver's disk may be briefly slow, and
+        // resending would only make it slower.
         let timeout = if request.entries.is_empty() { option.soft_ttl() } else { ENTRIES_TIMEOUT };
         let bytes = self.post(RPCTypes::AppendEntries, APPEND, http::HeaderMap::new(), body.into(), timeout).await?;
         let answer = serde_json::from_slice(&bytes).map_err(|error| RPCError::Network(NetworkError::new(&error)))?;

@@ -1,4 +1,5 @@
-//! Continues the state of one controller in a new Raft group. The former members cannot take part: their ids are unknown in it.
+//! Continues one controller's state in a new Raft group. The previous members cannot take part, because the new group
+//! does not know their ids.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -13,16 +14,14 @@ use super::machine::{Machine, MachineStore, OpenMachineError};
 use super::snapshot;
 use super::types::{LogId, Member, RaftId, SnapshotMeta, StoredMembership, Vote};
 
-/// The term of a new group. Terms of the former one have no meaning in it.
+/// The first term of a new group. The previous group's terms are irrelevant.
 const FIRST_TERM: u64 = 1;
 
 /// Why the state of a stopped controller cannot be read.
 #[derive(Debug, thiserror::Error)]
 pub enum SalvageError {
-    /// The log.
     #[error("cannot open the raft log")]
     Log(#[from] OpenLogError),
-    /// The last snapshot.
     #[error(transparent)]
     Machine(#[from] OpenMachineError),
     /// An entry cannot be read or applied.
@@ -30,11 +29,8 @@ pub enum SalvageError {
     Entries(#[from] io::Error),
 }
 
-/// Applies everything that a stopped controller has on its disk to a machine: its last snapshot and all entries after it. The last
-/// entries may be acknowledged although this controller never heard of it, so none is left out.
-///
-/// # Errors
-/// See [`SalvageError`].
+/// Applies a stopped controller's last snapshot and all later entries to a machine. No entry is skipped, because the
+/// last ones may be committed without this controller knowing it.
 pub async fn salvage(directory: &Path, machine: Box<dyn Machine>) -> Result<(), SalvageError> {
     let mut machine = MachineStore::open(&directory.join("snapshots"), machine)?;
     let (applied, _) = machine.applied_state().await?;
@@ -51,10 +47,7 @@ pub async fn salvage(directory: &Path, machine: Box<dyn Machine>) -> Result<(), 
     Ok(())
 }
 
-/// Writes a state as the beginning of a new Raft group with one member. `revision`: the index of the last entry in it.
-///
-/// # Errors
-/// When the directory cannot be written.
+/// Writes a state as the start of a new single-member Raft group. `revision` is the index of its last entry.
 pub async fn begin(
     directory: &Path,
     own: RaftId,

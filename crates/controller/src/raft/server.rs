@@ -21,7 +21,8 @@ use tokio::io::AsyncWriteExt as _;
 use super::types::{Snapshot, Types, Vote};
 use super::{Raft, network, snapshot, wire};
 
-/// Append requests are cut by their sender at less than half of this, unless one entry alone is larger.
+/// The size limit of an append request. Senders split requests at less than half of this, unless a single entry is
+/// larger.
 const MAX_APPEND: usize = 96 * 1024 * 1024;
 
 #[derive(Clone)]
@@ -30,7 +31,7 @@ struct Served {
     snapshots: Arc<PathBuf>,
 }
 
-/// The routes, for this controller's Raft; received snapshots are written to this directory.
+/// The Raft routes for this controller. Received snapshots are written to `snapshots`.
 pub fn router(raft: Raft, snapshots: PathBuf) -> Router {
     Router::new()
         .route(network::APPEND, post(append))
@@ -55,7 +56,7 @@ fn answer<A: Serialize, E: std::fmt::Display>(result: Result<A, E>) -> Response 
     }
 }
 
-// A response is what a handler would answer anyway; boxing it would only move it.
+// The error is the handler's response, so boxing it would gain nothing.
 #[allow(clippy::result_large_err)]
 fn read<Q: DeserializeOwned>(body: &[u8]) -> Result<Q, Response> {
     serde_json::from_slice(body).map_err(|error| refuse(ErrorCode::BadRequest, error))
@@ -100,7 +101,7 @@ async fn install(State(served): State<Served>, headers: HeaderMap, body: Body) -
         Err(error) => return refuse(ErrorCode::Unavailable, error),
     };
     let result = receive(&served, vote, file, path.clone(), body).await;
-    // Taken up under another name, or of no use.
+    // The file has either been renamed or is no longer needed.
     if let Err(error) = tokio::fs::remove_file(&path).await
         && error.kind() != io::ErrorKind::NotFound
     {

@@ -15,7 +15,7 @@ use super::types::SnapshotMeta;
 
 const SUFFIX: &str = ".snapshot";
 const TEMPORARY: &str = ".partial";
-/// A first line longer than this is not ours.
+/// The maximum length of the header line.
 const MAX_HEADER: usize = 1024 * 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -25,7 +25,7 @@ struct Header {
     crc32: u32,
 }
 
-/// A snapshot on the disk. It can be read even when a newer one has replaced it meanwhile.
+/// A snapshot on disk. It stays readable even after a newer one has replaced it.
 #[derive(Debug, Clone)]
 pub struct SnapshotFile {
     file: Arc<File>,
@@ -37,48 +37,42 @@ impl SnapshotFile {
         Ok(Self { file: Arc::new(File::open(path)?), path: path.to_owned() })
     }
 
-    /// Where it is, or was.
+    /// Its path, which may no longer exist.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// All bytes of the file, to be sent to another controller.
-    ///
-    /// # Errors
-    /// When it cannot be opened anew.
+    /// Reopens the file from the start, for sending to another controller.
     pub fn reader(&self) -> io::Result<File> {
-        // Through /proc a file can be opened again, with an offset of its own, also when its name is gone.
+        // Reopening through /proc gives an independent offset, and works even after an unlink.
         use std::os::fd::AsRawFd;
         File::open(format!("/proc/self/fd/{}", self.file.as_raw_fd()))
     }
 
-    /// What Raft must know of it.
-    ///
-    /// # Errors
-    /// When it cannot be read.
+    /// Reads only the Raft metadata.
     pub fn read_meta(&self) -> io::Result<SnapshotMeta> {
         read_header(&mut io::BufReader::new(self.reader()?)).map(|header| header.meta)
     }
 
-    /// All of it.
+    /// Reads the metadata and the body.
     ///
     /// # Errors
-    /// When it cannot be read, or is not what was written.
+    /// Fails on an I/O error or a checksum mismatch.
     pub fn read(&self) -> io::Result<(SnapshotMeta, Vec<u8>)> {
         let mut reader = io::BufReader::new(self.reader()?);
         let header = read_header(&mut reader)?;
         let mut body = Vec::new();
         reader.read_to_end(&mut body)?;
         if body.len() as u64 != header.length || crc32fast::hash(&body) != header.crc32 {
-            return Err(damaged(&self.path, "its checksum is wrong"));
+            return Err(damaged(&self.path, "its checksum does not match"));
         }
         Ok((header.meta, body))
     }
 }
 
 fn damaged(path: &Path, reason: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot {} is damaged: {reason}", path.display()))
+    io::Error::new(io::ErrorKind::InvalidData, format!("the snapshot {} is corrupt: {reason}", path.display()))
 }
 
 fn read_header(reader: &mut impl io::BufRead) -> io::Result<Header> {
@@ -87,7 +81,7 @@ fn read_header(reader: &mut impl io::BufRead) -> io::Result<Header> {
     serde_json::from_slice(&line).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
-/// Makes the directory, and removes what a crash left half-written.
+/// Creates the directory, and removes partial files left by a crash.
 pub(super) fn prepare(directory: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     for entry in std::fs::read_dir(directory)? {
@@ -99,7 +93,7 @@ pub(super) fn prepare(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Term, leader and index of the last entry: the order of snapshots.
+/// The term, leader and index of the last entry, by which snapshots are ordered.
 type Position = (u64, u64, u64);
 
 fn position(name: &str) -> Option<Position> {
@@ -126,9 +120,9 @@ fn all(directory: &Path) -> io::Result<Vec<(Position, PathBuf)>> {
     Ok(found)
 }
 
-/// The newest one.
+/// The newest snapshot.
 pub(super) fn latest(directory: &Path) -> io::Result<Option<SnapshotFile>> {
-    // A newer one may replace the one found before it is opened; then look again.
+    // Retry if a newer snapshot replaces this one before it is opened.
     for _ in 0..10 {
         let Some((_, path)) = all(directory)?.pop() else { return Ok(None) };
         match SnapshotFile::open(&path) {
@@ -136,10 +130,10 @@ pub(super) fn latest(directory: &Path) -> io::Result<Option<SnapshotFile>> {
             result => return result.map(Some),
         }
     }
-    Err(io::Error::other(format!("snapshots in {} vanish while they are opened", directory.display())))
+    Err(io::Error::other(format!("snapshots in {} keep disappearing before they can be opened", directory.display())))
 }
 
-/// A new file beside the snapshots, to be filled and kept.
+/// Creates a temporary file in the snapshot directory.
 pub(super) fn temporary(directory: &Path) -> io::Result<(File, PathBuf)> {
     static COUNTER: AtomicU64 = AtomicU64::new(0);
     let number = COUNTER.fetch_add(1, Ordering::Relaxed);
@@ -160,7 +154,7 @@ pub(super) fn write(directory: &Path, meta: &SnapshotMeta, body: &[u8]) -> io::R
     rename(directory, meta, &path)
 }
 
-/// Makes a snapshot that was received the newest one.
+/// Installs a received snapshot as the newest one.
 pub(super) fn keep(directory: &Path, meta: &SnapshotMeta, snapshot: &SnapshotFile) -> io::Result<()> {
     if snapshot.path == directory.join(name(meta)) {
         return Ok(());
@@ -174,7 +168,7 @@ pub(super) fn keep(directory: &Path, meta: &SnapshotMeta, snapshot: &SnapshotFil
     Ok(())
 }
 
-/// Gives a synced file its name, and removes the older ones.
+/// Renames a synced file into place, and removes older snapshots.
 fn rename(directory: &Path, meta: &SnapshotMeta, path: &Path) -> io::Result<SnapshotFile> {
     let target = directory.join(name(meta));
     std::fs::rename(path, &target)?;
@@ -186,7 +180,7 @@ fn rename(directory: &Path, meta: &SnapshotMeta, path: &Path) -> io::Result<Snap
     Ok(snapshot)
 }
 
-/// Takes up a file that was received in full: checks it and answers what it is a snapshot of.
+/// Validates a fully received file and returns its metadata.
 pub(super) fn received(path: &Path) -> io::Result<(SnapshotMeta, SnapshotFile)> {
     let file = SnapshotFile::open(path)?;
     let (meta, _) = file.read()?;

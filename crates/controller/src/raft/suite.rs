@@ -9,7 +9,7 @@ use super::log::LogStore;
 use super::machine::{ApplyEntryError, Machine, MachineStore, WriteSnapshot};
 use super::types::Types;
 
-/// Counts.
+/// A machine that counts applied entries.
 #[derive(Default)]
 struct Counter(u64);
 

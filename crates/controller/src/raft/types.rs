@@ -8,21 +8,21 @@ use bytes::Bytes;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use stack_model::NodeId;
 
-/// A controller in the eyes of Raft: 64 random bits, drawn when it joins and never used again, not even by the same host
-/// after its disk was wiped (a controller that forgot its vote must not come back under its old id).
+/// A controller's Raft id: 64 random bits, generated when it joins and never reused. A host with a wiped disk gets a
+/// new one, because a controller that forgot its vote must not return under its old id.
 pub type RaftId = u64;
 
-/// Where a member of the Raft group is reached, and who it is.
+/// The identity and address of a Raft group member.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// The cluster's name of the host; its certificate must say the same.
+    /// The node id, which must match its certificate.
     pub node: NodeId,
-    /// Where its `stackd` listens.
+    /// The address that its `stackd` listens on.
     pub address: SocketAddr,
 }
 
 impl Default for Member {
-    /// Nobody, nowhere. Raft's own conformance suite wants a default; no member of a cluster is made this way.
+    /// A placeholder that openraft's conformance suite requires. Real members never use it.
     fn default() -> Self {
         Self { node: NodeId::from_bits(0), address: SocketAddr::from((Ipv4Addr::UNSPECIFIED, 0)) }
     }
@@ -32,14 +32,14 @@ impl Default for Member {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Payload(pub Bytes);
 
-/// What the machine answered to one command.
+/// The state machine's result for one command.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct Outcome(pub Bytes);
 
 macro_rules! opaque_bytes {
     ($name:ident) => {
         impl fmt::Debug for $name {
-            /// Only the size: a payload may hold a secret.
+            /// Prints only the size, because a payload may contain a secret.
             fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 write!(formatter, "{}({} bytes)", stringify!($name), self.0.len())
             }
@@ -69,7 +69,7 @@ opaque_bytes!(Payload);
 opaque_bytes!(Outcome);
 
 openraft::declare_raft_types!(
-    /// What Raft is made of here.
+    /// The openraft type configuration.
     pub Types:
         D = Payload,
         R = Outcome,
@@ -77,15 +77,15 @@ openraft::declare_raft_types!(
         Node = Member,
 );
 
-/// The position of one entry: who led when it was written, and its number.
+/// The position of an entry: the leader that wrote it, and its index.
 pub type LogId = openraft::type_config::alias::LogIdOf<Types>;
-/// Whom this controller voted for.
+/// This controller's vote.
 pub type Vote = openraft::type_config::alias::VoteOf<Types>;
 /// One entry of the log.
 pub type Entry = openraft::type_config::alias::EntryOf<Types>;
-/// The members, and the entry that made them so.
+/// The membership, and the entry that established it.
 pub type StoredMembership = openraft::type_config::alias::StoredMembershipOf<Types>;
-/// What a snapshot contains.
+/// A snapshot's metadata.
 pub type SnapshotMeta = openraft::type_config::alias::SnapshotMetaOf<Types>;
 /// A snapshot, with its file.
 pub type Snapshot = openraft::type_config::alias::SnapshotOf<Types, super::snapshot::SnapshotFile>;

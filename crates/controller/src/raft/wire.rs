@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::log::record::{self, DecodeRecordError};
 use super::types::{LogId, Types, Vote};
 
-/// A request takes at most about so many bytes; the rest of its entries goes with the next one.
+/// The approximate maximum size of a request. Remaining entries are sent with the next one.
 const BUDGET: usize = 8 * 1024 * 1024;
 
 #[derive(Serialize, Deserialize)]
@@ -20,10 +20,10 @@ struct Header {
     leader_commit: Option<LogId>,
 }
 
-/// Writes a request. When its entries are too many for one, answers the last one that went in, too.
+/// Encodes a request. If not all entries fit, also returns the last one that did.
 ///
 /// # Errors
-/// When something cannot be written as JSON, which the types exclude.
+/// Fails only if serialization fails, which the types rule out.
 pub fn encode(request: &AppendEntriesRequest<Types>) -> Result<(Bytes, Option<LogId>), DecodeRecordError> {
     let header = Header { vote: request.vote, prev_log_id: request.prev_log_id, leader_commit: request.leader_commit };
     let header =
@@ -59,10 +59,7 @@ fn take(bytes: &mut Bytes) -> Result<Bytes, DecodeRecordError> {
     Ok(bytes.split_to(length))
 }
 
-/// Reverses [`encode`].
-///
-/// # Errors
-/// When the bytes are not a request.
+/// The inverse of [`encode`].
 pub fn decode(mut bytes: Bytes) -> Result<AppendEntriesRequest<Types>, DecodeRecordError> {
     let header: Header = serde_json::from_slice(&take(&mut bytes)?)
         .map_err(|source| DecodeRecordError::Json { what: "an append request", source })?;
@@ -108,7 +105,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_request_reads_back(sizes in proptest::collection::vec(0usize..500, 0..20)) {
+        fn every_request_round_trips(sizes in proptest::collection::vec(0usize..500, 0..20)) {
             let request = request(&sizes);
             let (bytes, cut) = encode(&request).unwrap();
             prop_assert_eq!(cut, None);
@@ -117,13 +114,13 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes: Vec<u8>) {
+        fn arbitrary_bytes_do_not_panic(bytes: Vec<u8>) {
             let _ = decode(bytes.into());
         }
     }
 
     #[test]
-    fn what_is_too_much_for_one_request_is_cut() {
+    fn an_oversized_request_is_split() {
         let request = request(&[BUDGET / 2, BUDGET / 2, 10]);
         let (bytes, cut) = encode(&request).unwrap();
         assert_eq!(cut, Some(request.entries[0].log_id));

@@ -9,16 +9,16 @@ use stack_api::{ErrorCode, routes};
 use super::{Context, Failure, hosts};
 use crate::recovery::document;
 
-/// A host removes its records in this time.
+/// The timeout for a host to remove its records.
 const CONFIRM: Duration = Duration::from_secs(30);
 
 pub async fn backup(context: &Context) -> Result<ClusterBackup, Failure> {
     let state = context.read().await?;
-    tracing::info!(by = %context.actor, revision = state.revision, "a backup of the cluster's state is read");
+    tracing::info!(by = %context.actor, revision = state.revision, "reading a backup of the cluster's state");
     document(&context.store).await.map_err(|error| Failure::new(ErrorCode::Unavailable, error.to_string()))
 }
 
-/// Asks all hosts to remove the records that they kept when their release was replaced.
+/// Asks all hosts to remove the records that they kept from before the upgrade.
 pub async fn confirm_upgrade(context: &Context) -> Result<Vec<ConfirmedView>, Failure> {
     let state = context.read().await?;
     let path = routes::HOST_CONFIRM_UPGRADE.path;

@@ -1,4 +1,4 @@
-//! Builds of images, which are forwarded to a host, and what the cluster knows of earlier ones.
+//! Image builds, which are forwarded to a host, and lookups of earlier builds.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -18,9 +18,9 @@ use super::proxy::{self, Forwarded, Proxied};
 use super::sharing::is_available;
 use super::{Context, Failure};
 
-/// How long a host may get the images that it builds with.
+/// How long a build host may access the images that it builds with.
 const LENT: Duration = Duration::from_secs(60 * 60);
-/// A host that gets an image says in this time that it has it.
+/// How long to wait for a host to report an image that it has just received.
 const REPORTED: Duration = Duration::from_secs(3);
 pub async fn kept(context: &Context, body: KeptImagesRequest) -> Result<Vec<KeptImageView>, Failure> {
     context.store.read_barrier().await?;
@@ -32,12 +32,12 @@ pub async fn kept(context: &Context, body: KeptImagesRequest) -> Result<Vec<Kept
     let views = |state: &Planned| body.references.iter().filter_map(|name| view(state, name)).collect::<Vec<_>>();
     let mut states = context.store.watch();
     let all = states.wait_for(|state| views(state).iter().all(|image| image.available));
-    // Otherwise some are on no host that is up.
+    // On timeout, some images are reported as unavailable.
     let _ = tokio::time::timeout(REPORTED, all).await;
     Ok(views(&context.store.state()))
 }
 
-/// Lets a host get the images of the cluster that it builds with.
+/// Grants a host access to the cluster images that it builds with.
 async fn lend(context: &Context, node: NodeId, build: &BuildImageRequest) -> Result<(), Failure> {
     let state = context.store.state();
     let digest = |source: &BuildContext| match source {

@@ -1,4 +1,4 @@
-//! Changes of running services.
+//! Changes to running services.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ pub async fn edit(
         state.stacks.get(&name).filter(|stack| !stack.removing).into_iter().flat_map(|stack| &stack.spec.services);
     let is_other = |(name, _): &(&ServiceName, &ServiceSpec)| Some(*name) != service.as_ref();
     if !before.filter(is_other).eq(spec.services.iter().filter(is_other)) {
-        let failure = Failure::new(ErrorCode::BadRequest, "`spec` changes other services than `service`");
+        let failure = Failure::new(ErrorCode::BadRequest, "`spec` changes services other than `service`");
         return Err(failure.with_hint("deploy the whole stack with PUT"));
     }
     let edit = Edit { spec, service, force };
@@ -105,7 +105,7 @@ pub async fn update_service<E>(
     }
 }
 
-/// Names for the audit trail.
+/// Formats names for the audit log.
 fn listed<T: ToString>(names: impl IntoIterator<Item = T>) -> String {
     names.into_iter().map(|name| name.to_string()).collect::<Vec<_>>().join(",")
 }
@@ -134,7 +134,7 @@ pub async fn restart(context: &Context, body: RestartRequest) -> Result<Written,
     Ok(written(applied))
 }
 
-/// Ends single tasks. The leader then fills their slots.
+/// Stops individual tasks. The leader then refills their slots.
 fn replace(tasks: BTreeSet<TaskId>) -> Command {
     let changes = tasks.into_iter().map(|stop| Change::StopTask { stop }).collect();
     Command::Commit { plan: Plan { changes, wake_at: None } }

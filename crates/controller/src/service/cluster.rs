@@ -31,15 +31,15 @@ fn life(context: &Context) -> time::Duration {
 pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, Failure> {
     context.store.read_barrier().await?;
     let identity = identity(context)?;
-    // Both are compared, whichever fits.
+    // Always compare both tokens, so that timing does not reveal which one matched.
     let worker = same_token(&body.token, &identity.worker_token.0);
     let controller = same_token(&body.token, &identity.controller_token.0);
     let role = match (controller, worker) {
         (true, _) => NodeRole::Controller,
         (false, true) => NodeRole::Worker,
         (false, false) => {
-            return Err(Failure::new(ErrorCode::Forbidden, "the join token is wrong, or was replaced since")
-                .with_hint("`stack cluster token` on a controller shows the present one"));
+            return Err(Failure::new(ErrorCode::Forbidden, "the join token is invalid, or has been rotated")
+                .with_hint("`stack cluster token` on a controller shows the current one"));
         }
     };
     if role == NodeRole::Controller && body.raft_id.is_none_or(|raft_id| raft_id == 0) {
@@ -54,19 +54,20 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
     let is_member = match state.nodes.get(&body.node) {
         None => false,
         Some(member) => {
-            // Only the host itself has the key that its identifier is made of, or the key of its former certificate.
+            // Only the host itself has the key that its id is derived from, or the key of its previous certificate.
             let is_itself = authority::node_of(&body.certificate_request).is_ok_and(|node| node == body.node)
                 || context.actor.node().is_some_and(|(node, _)| node == body.node);
             let known = state.controllers.get(&body.node).map(|controller| controller.raft_id);
             if !is_itself || known.is_some_and(|known| Some(known) != raft_id) {
-                return Err(Failure::new(ErrorCode::Conflict, format!("node {} is a member already", body.node)));
+                return Err(Failure::new(ErrorCode::Conflict, format!("node {} is already a member", body.node)));
             }
             if member.role != role {
-                let message = format!("node {} is a member as a {}", body.node, member.role.as_str());
+                let message = format!("node {} is already a member as a {}", body.node, member.role.as_str());
                 return Err(Failure::new(ErrorCode::Conflict, message)
-                    .with_hint("use the token of that role, or `stack cluster leave` on the host first"));
+                    .with_hint("use the token for that role, or run `stack cluster leave` on the host first"));
             }
-            // The answer to its first request may have been lost. A controller that was left behind is added again.
+            // The response to its first request may have been lost. A controller that was dropped by a recovery is
+            // added again.
             known == raft_id
         }
     };
@@ -74,7 +75,7 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
     let now = OffsetDateTime::now_utc();
     let certificate = authority_of(&identity)?.issue(&body.certificate_request, &subject, now, life(context))?;
     if is_member {
-        tracing::info!(node = %body.node, "a node asks again for the answer to its join");
+        tracing::info!(node = %body.node, "a node retried its join request");
     } else {
         let command =
             Command::AddNode { id: body.node, role, address: body.address, description: body.description, raft_id };
@@ -92,14 +93,14 @@ pub async fn join(context: &Context, body: JoinRequest) -> Result<JoinResponse, 
 
 pub async fn renew(context: &Context, body: CertificateRequest) -> Result<CertificateResponse, Failure> {
     let Some((id, role)) = context.actor.node() else {
-        return Err(Failure::new(ErrorCode::Forbidden, "only a node renews its certificate here"));
+        return Err(Failure::new(ErrorCode::Forbidden, "only a node can renew its certificate here"));
     };
     issue(context, &body.certificate_request, &Subject::Node { id, role })
 }
 
 pub async fn operator(context: &Context, body: CertificateRequest) -> Result<CertificateResponse, Failure> {
     let name = body.name.ok_or_else(|| Failure::new(ErrorCode::BadRequest, "the operator has no name"))?;
-    tracing::info!(name, by = %context.actor, "an operator gets a certificate");
+    tracing::info!(name, by = %context.actor, "issuing an operator certificate");
     issue(context, &body.certificate_request, &Subject::Operator { name })
 }
 
@@ -142,7 +143,7 @@ pub async fn rotate(context: &Context, role: String) -> Result<TokensView, Failu
         "worker" => NodeRole::Worker,
         "controller" => NodeRole::Controller,
         other => {
-            let message = format!("`{other}` is no role: there are `worker` and `controller`");
+            let message = format!("`{other}` is not a role: expected `worker` or `controller`");
             return Err(Failure::new(ErrorCode::BadRequest, message));
         }
     };

@@ -1,4 +1,4 @@
-//! The images that the cluster keeps itself, logins of its registry, and rules for signed images.
+//! The images stored in the cluster, registry tokens, and rules for signed images.
 
 use std::collections::BTreeMap;
 
@@ -48,7 +48,7 @@ pub async fn list(context: &Context) -> Result<Vec<ClusterImageView>, Failure> {
     Ok(images)
 }
 
-/// The repository and the tag or digest of a name as people write it.
+/// Splits a user-supplied image name into its repository and its tag or digest.
 fn target(state: &Planned, text: &str) -> Result<(String, ImageTarget), Failure> {
     let reference: Reference = text.parse().map_err(|error| Failure::new(ErrorCode::BadRequest, format!("{error}")))?;
     let target = match reference.digest() {
@@ -56,7 +56,7 @@ fn target(state: &Planned, text: &str) -> Result<(String, ImageTarget), Failure>
         None => ImageTarget::Tag(reference.tag().unwrap_or("latest").to_owned()),
     };
     let repository = super::images::stored_name(state, &reference);
-    // An image of another registry that came through the cluster's own.
+    // The name may refer to an image mirrored from another registry.
     let mirrored = stack_planner::images::mirrored_name(&repository);
     let is_there = |name: &String| state.images.repositories.contains_key(name);
     Ok((if !is_there(&repository) && is_there(&mirrored) { mirrored } else { repository }, target))
@@ -101,7 +101,7 @@ pub async fn create_token(context: &Context, name: String, body: CreateImageToke
 pub async fn remove_token(context: &Context, name: String) -> Result<Written, Failure> {
     context.store.read_barrier().await?;
     if !context.store.state().images.tokens.contains_key(&name) {
-        return Err(Failure::new(ErrorCode::NotFound, format!("there is no login `{name}` of the registry")));
+        return Err(Failure::new(ErrorCode::NotFound, format!("there is no registry token `{name}`")));
     }
     context.write(Command::SetRegistryToken { name, token: None }).await
 }

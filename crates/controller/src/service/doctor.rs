@@ -15,19 +15,19 @@ use super::{Context, Failure, doctor_volumes};
 use crate::mesh::with_request_id;
 use crate::store::{clock, now};
 
-/// An examination takes about three seconds.
+/// The checks take about three seconds.
 const ASK: Duration = Duration::from_secs(20);
-/// Clocks that differ by more make logs and `--since` hard to read, …
+/// The clock skew above which logs and `--since` become confusing.
 const CLOCKS_DIFFER: u64 = 1_000;
-/// … and by this, certificates that are not valid yet: they are dated back by five minutes.
+/// The clock skew above which new certificates may not be valid yet, despite being backdated.
 const CLOCKS_ARE_WRONG: u64 = 4 * 60 * 1_000;
-/// A host's answer, with when it came by the clock of this controller.
+/// A host's response, with its arrival time on this controller's clock.
 type Answer = Result<(HostExamination, Timestamp), String>;
 
 pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
     let state = context.read().await?;
     let is_controller = |node: &Node| state.controllers.contains_key(&node.id);
-    // Without a majority the readiness of hosts is unknown: all are asked.
+    // Without quorum, readiness is unknown, so query all hosts.
     let is_old = context.store.reads_old();
     let ready: Vec<&Node> = state.nodes.values().filter(|node| is_old || node.readiness == Readiness::Ready).collect();
     let hosts: Vec<ExaminedHost> = ready
@@ -36,7 +36,7 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
         .collect();
     let question = ExamineRequest { nonce: rand::rng().random(), hosts };
     let body = serde_json::to_vec(&question)
-        .map_err(|error| Failure::new(ErrorCode::Internal, format!("the question cannot be written: {error}")))?;
+        .map_err(|error| Failure::new(ErrorCode::Internal, format!("cannot serialize the request: {error}")))?;
     let answers = join_all(ready.iter().map(|node| {
         let (body, request) = (body.clone(), &context.request_id);
         let mesh = context.store.mesh();
@@ -65,7 +65,8 @@ pub async fn examine(context: &Context) -> Result<ExaminationView, Failure> {
     Ok(view)
 }
 
-/// Pure. What the hosts' answers say of every node and of every way. `all_are_heard`: whoever was asked is heard by the leader.
+/// Pure. Combines the hosts' responses into findings for every node and connection. `all_are_heard` is true if the
+/// leader receives heartbeats from every queried host.
 fn put_together(
     nodes: &[&Node],
     is_controller: &dyn Fn(&Node) -> bool,
@@ -73,7 +74,7 @@ fn put_together(
     all_are_heard: bool,
 ) -> ExaminationView {
     let mut view = ExaminationView { nodes: Vec::new(), paths: Vec::new() };
-    // The clock of the controller that asks may be the wrong one.
+    // This controller's own clock may be the wrong one.
     let ahead =
         |(answer, at): &(HostExamination, Timestamp)| answer.clock_milliseconds.cast_signed() - at.0.cast_signed();
     let clocks = clock::usual(answers.values().flatten().map(ahead));
@@ -82,20 +83,20 @@ fn put_together(
             None => vec![Finding::of(
                 "node",
                 Verdict::Failure,
-                "it is down: no controller hears it",
+                "it is down: no controller receives its heartbeats",
                 format!(
-                    "see whether the host is up, `systemctl status stackd` there, and that it reaches TCP port {} of the \
-                     controllers",
+                    "check that the host is up, run `systemctl status stackd` on it, and check that it can reach \
+                     TCP port {} of the controllers",
                     stack_api::DEFAULT_PORT
                 ),
             )],
             Some(Err(reason)) => {
-                let text = format!("a controller cannot ask it: {reason}");
+                let text = format!("a controller cannot query it: {reason}");
                 let port = format!("open TCP port {} of {} for the controllers", node.address.port(), node.name);
                 vec![if all_are_heard {
-                    Finding::of("node", Verdict::Failure, format!("it is heard, and {text}"), port)
+                    Finding::of("node", Verdict::Failure, format!("it sends heartbeats, but {text}"), port)
                 } else {
-                    Finding::of("node", Verdict::Failure, text, format!("see whether the host is up; {port}"))
+                    Finding::of("node", Verdict::Failure, text, format!("check that the host is up; {port}"))
                 }]
             }
             Some(Ok((answer, at))) => {
@@ -126,7 +127,7 @@ fn put_together(
     view
 }
 
-/// A clock that does not say what most say.
+/// A finding for a clock that disagrees with most others.
 fn of_clock(theirs: u64, ours: u64) -> Option<Finding> {
     let apart = theirs.abs_diff(ours);
     if apart <= CLOCKS_DIFFER {
@@ -134,7 +135,7 @@ fn of_clock(theirs: u64, ours: u64) -> Option<Finding> {
     }
     let direction = if theirs > ours { "ahead of" } else { "behind" };
     let verdict = if apart > CLOCKS_ARE_WRONG { Verdict::Failure } else { Verdict::Warning };
-    #[allow(clippy::cast_precision_loss, reason = "for people")]
+    #[allow(clippy::cast_precision_loss, reason = "only for display")]
     let text = format!("its clock is {:.1} s {direction} most others", apart as f64 / 1000.0);
     Some(Finding::of("clock", verdict, text, "run a time service on every host: systemd-timesyncd, chrony"))
 }
@@ -144,19 +145,19 @@ fn connection(to: &Node, by_sender: &HostExamination) -> Finding {
     let subject = "control";
     match by_sender.reached.iter().find(|reached| reached.node == to.id) {
         Some(reached) => match &reached.failure {
-            None => Finding::fine(subject, format!("TCP port {port} of {name} is reached")),
+            None => Finding::fine(subject, format!("TCP port {port} of {name} is reachable")),
             Some(reason) => Finding::of(
                 subject,
                 Verdict::Failure,
-                format!("TCP port {port} of {name} ({}) is not reached: {reason}", to.address.ip()),
+                format!("TCP port {port} of {name} ({}) is unreachable: {reason}", to.address.ip()),
                 format!("open TCP port {port} on {name} for all hosts of the cluster"),
             ),
         },
         None => Finding::of(
             subject,
             Verdict::Warning,
-            format!("TCP port {port} of {name} was not tried"),
-            "run it again: a node joined or left meanwhile",
+            format!("TCP port {port} of {name} was not checked"),
+            "run it again: a node joined or left in the meantime",
         ),
     }
 }
@@ -168,7 +169,7 @@ fn packets(from: &Node, to: &Node, by_receiver: &HostExamination) -> Finding {
         return Finding::of(
             subject,
             Verdict::Failure,
-            format!("nothing that {} sends arrives at UDP port {port} of {} ({})", from.name, to.name, to.address.ip()),
+            format!("no packets from {} arrive at UDP port {port} of {} ({})", from.name, to.name, to.address.ip()),
             format!("open UDP port {port} on {} for {} ({})", to.name, from.name, from.address.ip()),
         );
     };
@@ -176,7 +177,7 @@ fn packets(from: &Node, to: &Node, by_receiver: &HostExamination) -> Finding {
         return Finding::fine(subject, format!("packets of {} bytes arrive at UDP port {port}", heard.largest));
     }
     let text = format!(
-        "packets of {} bytes arrive at UDP port {port}, larger ones up to {} do not",
+        "packets of {} bytes arrive at UDP port {port}, but larger ones up to {} do not",
         heard.largest, heard.largest_sent
     );
     let remedy = format!(
@@ -252,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn the_wrong_clock_is_named_also_when_it_is_that_of_the_controller_that_asks() {
+    fn a_wrong_clock_is_reported_even_on_the_querying_controller() {
         let nodes = [1, 2, 3].map(|number| node(number, NodeRole::Controller));
         let all: Vec<&Node> = nodes.iter().collect();
         let answers: BTreeMap<NodeId, Answer> = nodes

@@ -8,7 +8,7 @@ use stack_model::{Node, Timestamp};
 use stack_planner::volumes::{needed, services};
 use stack_planner::{State, backups, images, inventory, standby};
 
-/// Tasks that wait for the data of a host, backups that failed, and tasks that the state did not know.
+/// Findings for tasks that wait for a host's data, failed backups, and tasks that the restored state did not know.
 pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (name, _) in state.volumes.iter().filter(|(_, home)| home.nodes().contains(&node.id)) {
@@ -23,36 +23,37 @@ pub(super) fn of_node(state: &State, node: &Node, now: Timestamp) -> Vec<Finding
         };
         for (key, ..) in users().filter(|(_, service, _)| service.unplaced.is_some()) {
             let remedy = format!(
-                "{promote}start the host, restore a backup (`stack volume restore {name} FILE --node NODE`), move the volume \
-                 (`stack volume move {name}`), or give it up (`stack volume forget {name}`)"
+                "{promote}start the host, restore a backup (`stack volume restore {name} FILE --node NODE`), move \
+                 the volume (`stack volume move {name}`), or discard it (`stack volume forget {name}`)"
             );
-            let text = format!("{key} waits for its volume {name}, which is here alone");
+            let text = format!("{key} is waiting for its volume {name}, which exists only on this host");
             findings.push(Finding::of("data", Verdict::Failure, text, remedy));
         }
         if inventory::is_missing(state, name, node.id) && services(state, name).next().is_some() {
-            let text = format!("volume {name} should be here, and is missing or was replaced by an older one");
-            let remedy = format!("{promote}`stack backup restore {name}`, or give it up: `stack volume forget {name}`");
+            let text = format!("volume {name} should be on this host, but is missing or was replaced by an older one");
+            let remedy = format!("{promote}`stack backup restore {name}`, or discard it: `stack volume forget {name}`");
             findings.push(Finding::of("data", Verdict::Failure, text, remedy));
         }
     }
     for found in backups::scheduled(state).filter(|found| found.home.nodes().contains(&node.id)) {
-        let (name, retry) = (found.name, format!("`stack backup run {}` tries it now", found.name));
+        let (name, retry) = (found.name, format!("`stack backup run {}` retries it now", found.name));
         if let Some(problem) = found.home.backup.as_ref().and_then(|last| last.problem.as_ref()) {
             let text = format!("the last backup of volume {name} failed: {problem}");
             findings.push(Finding::of("backup", Verdict::Failure, text, retry));
         } else if let Some(due) = found.overdue(now) {
             let text = format!("the backup of volume {name} for {} is overdue", stamp(due));
-            findings.push(Finding::of("backup", Verdict::Warning, text, format!("it may still run; {retry}")));
+            findings.push(Finding::of("backup", Verdict::Warning, text, format!("it may still be running; {retry}")));
         }
     }
     let newer: BTreeSet<_> =
         state.newer_tasks().filter(|task| task.node == node.id).map(|task| &task.service).collect();
     findings.extend(newer.into_iter().map(|key| {
-        let text = format!("a task of {key} is newer than the restored state; it runs on, but could not be replaced");
+        let text =
+            format!("a task of {key} is newer than the restored state; it keeps running, but could not be replaced");
         Finding::of("restore", Verdict::Warning, text, format!("deploy the current files of stack {}", key.stack))
     }));
     if state.is_pending(node.id) {
-        let remedy = format!("`stack cluster join` on it, or `stack node rm --force {}` if it is lost", node.name);
+        let remedy = format!("run `stack cluster join` on it, or `stack node rm --force {}` if it is lost", node.name);
         findings.push(Finding::of("restore", Verdict::Failure, "it has not reported since the restore", remedy));
     }
     findings
@@ -71,7 +72,7 @@ pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
     });
     let impossible = backups::impossible(state).map(|(name, reason)| {
         let text = format!("volume {name} gets no backups: {reason}");
-        Finding::of("backup", Verdict::Failure, text, "remove its `x-stack-backup`, and back it up in another way")
+        Finding::of("backup", Verdict::Failure, text, "remove its `x-stack-backup`, and back it up another way")
     });
     let lost = images::needed_only_on(state, None).into_iter().map(|image| {
         let remedy = "build or push it again, or `stack cluster restore --images-only` with a backup that has it";
@@ -79,7 +80,7 @@ pub(super) fn of_cluster(state: &State, now: Timestamp) -> Vec<Finding> {
     });
     let has_ended = |key: &&_| state.is_placeholder(key) && !state.tasks_of(key).any(stack_model::Task::is_active);
     let ended = state.services.keys().filter(has_ended).map(|key| {
-        let text = format!("{key} is newer than the restored state, and its tasks have ended");
+        let text = format!("{key} is newer than the restored state, and its tasks have stopped");
         Finding::of("restore", Verdict::Failure, text, format!("deploy the current files of stack {}", key.stack))
     });
     impossible.chain(standbys).chain(lost).chain(ended).collect()

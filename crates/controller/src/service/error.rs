@@ -10,24 +10,23 @@ use crate::identity::IssueError;
 use crate::mesh::MeshError;
 use crate::store::{ProposeError, ReadError};
 
-/// A failure that is answered to a caller.
+/// An error response.
 #[derive(Debug, Clone)]
 pub struct Failure(pub ErrorBody);
 
 impl Failure {
-    /// With a message alone.
+    /// An error without a hint.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
         Self(ErrorBody::new(code, message))
     }
 
-    /// For a request that surely changed nothing: another controller may be asked.
+    /// Marks the request as having had no effect, so the client may try another controller.
     #[must_use]
     fn without_effect(mut self) -> Self {
         self.0.nothing_done = true;
         self
     }
 
-    /// With advice.
     #[must_use]
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self(self.0.with_hint(hint))
@@ -37,7 +36,7 @@ impl Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let status = StatusCode::from_u16(self.0.code.status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        // The body is written again by the outermost layer, which knows the request's id.
+        // The outermost layer rewrites the body to add the request id.
         let mut response = (status, axum::Json(&self.0)).into_response();
         response.extensions_mut().insert(self);
         response
@@ -109,7 +108,9 @@ impl From<ProposeError> for Failure {
             ProposeError::NoLeader | ProposeError::Stopped { .. } => {
                 Self::new(ErrorCode::Unavailable, message).without_effect()
             }
-            ProposeError::Unknown => Self::new(ErrorCode::Unavailable, message).with_hint("look before you try again"),
+            ProposeError::Unknown => {
+                Self::new(ErrorCode::Unavailable, message).with_hint("check the current state before you retry")
+            }
             ProposeError::OutdatedController { .. } => {
                 Self::new(ErrorCode::Conflict, message).with_hint("update `stackd` on all controllers first")
             }
@@ -121,7 +122,7 @@ impl From<ProposeError> for Failure {
 
 impl From<ReadError> for Failure {
     fn from(error: ReadError) -> Self {
-        // Handlers read before they write.
+        // Handlers read before they write, so nothing has been changed yet.
         Self::new(ErrorCode::Unavailable, error.to_string()).without_effect()
     }
 }

@@ -1,4 +1,4 @@
-//! What happens in the cluster, as lines of JSON.
+//! Streams cluster events as JSON lines.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::stacks::stack_name;
 use super::{Context, Failure};
 use crate::control::events::Recent;
 
-/// While nothing happens, an empty line is sent this often.
+/// The interval of empty keepalive lines while there are no events.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(10);
 
 struct Reader {
@@ -34,7 +34,7 @@ impl Reader {
             && self.query.after.is_none_or(|after| event.revision > after)
     }
 
-    /// The next lines. `None`: there are no more, or this reader is too slow.
+    /// The next lines. `None` at the end of the stream, or if this reader has fallen too far behind.
     async fn next(&mut self) -> Option<Bytes> {
         loop {
             self.news.mark_unchanged();
@@ -64,7 +64,7 @@ pub async fn read(context: &Context, query: EventQuery) -> Result<Response, Fail
     context.store.read_barrier().await?;
     let (recent, revision) = (context.control.recent(), context.store.state().revision);
     let mut news = recent.watch();
-    // The events of what was confirmed before are there. A controller that stops answers with what it has.
+    // Wait for the events of all confirmed revisions. A controller that is stopping responds with what it has.
     let _ = news.wait_for(|seen| *seen >= revision).await;
     let position = recent.first();
     let reader = Reader { recent, news, position, stack, query };

@@ -11,9 +11,9 @@ use stack_planner::{Command, State as ClusterState, files};
 
 use super::{Context, Failure, validation};
 
-/// HMAC with SHA-256 of parts that belong together.
+/// HMAC-SHA-256 over the concatenated parts.
 fn keyed_hash(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
-    // The block of SHA-256 is longer than the key, which is filled up with zeros (RFC 2104).
+    // The key is shorter than the SHA-256 block, so it is padded with zeros (RFC 2104).
     let mut block = [0; 64];
     block[..key.len()].copy_from_slice(key);
     let mut hash = Hmac::<Sha256>::new(&block.into());
@@ -23,7 +23,7 @@ fn keyed_hash(key: &[u8; 32], parts: &[&[u8]]) -> [u8; 32] {
     hash.finalize().into_bytes().into()
 }
 
-/// Names what a file holds. The key is the cluster's own, so that nobody who sees a name can try passwords against it.
+/// Computes a content id. It is keyed with a cluster secret, so that the id cannot be used to guess passwords.
 fn content_id(state: &ClusterState, kind: FileKind, content: &Content) -> Result<ContentId, Failure> {
     let identity = state.identity.as_ref();
     let identity =
@@ -35,13 +35,13 @@ fn content_id(state: &ClusterState, kind: FileKind, content: &Content) -> Result
     Ok(ContentId::of_bytes(keyed_hash(&key, &[kind.as_str().as_bytes(), b"\0", &content.0])))
 }
 
-/// Writes into the spec what its files hold, and answers what is to be kept.
+/// Sets the content ids in the spec, and returns the contents to store.
 pub(super) fn pin(state: &ClusterState, spec: &mut StackSpec, given: FileContents) -> Result<Contents, Failure> {
     let mut contents = Contents::new();
     for (kind, given) in [(FileKind::Secret, given.secrets), (FileKind::Config, given.configs)] {
         for (key, content) in given {
             let Some(file) = spec.files_mut(kind).get_mut(&key).filter(|file| !file.external) else {
-                let message = format!("the stack declares no {kind} `{key}` that it brings along");
+                let message = format!("the stack declares no non-external {kind} `{key}`");
                 return Err(Failure::new(ErrorCode::BadRequest, message));
             };
             validation::content_size(kind, &key, &content)?;
@@ -137,7 +137,7 @@ mod tests {
 
     #[test]
     fn the_keyed_hash_is_hmac() {
-        // RFC 4231, test case 3; its key is filled up with zeros, as HMAC does itself.
+        // RFC 4231, test case 3. Its key is padded with zeros, as HMAC does anyway.
         let mut key = [0; 32];
         key[..20].fill(0xaa);
         let id = ContentId::of_bytes(keyed_hash(&key, &[&[0xdd; 20], &[0xdd; 30]]));

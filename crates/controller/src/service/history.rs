@@ -1,4 +1,4 @@
-//! The last versions of stacks, and the return to them.
+//! Stack history and rollbacks.
 
 use stack_api::ErrorCode;
 use stack_api::changes::{RollbackRequest, RollbackResponse, VersionView};
@@ -26,27 +26,28 @@ pub async fn list(context: &Context, name: StackName) -> Result<Vec<VersionView>
     Ok(versions.collect())
 }
 
-/// The specification that is asked for, and the revision that it is of.
+/// The specification to roll back to, and its revision.
 fn former(stack: &Stack, name: &StackName, asked: &RollbackRequest) -> Result<(u64, StackSpec), Failure> {
     let missing = |message: String| {
         Failure::new(ErrorCode::NotFound, message).with_hint(format!("`stack history {name}` lists the versions"))
     };
     match (&asked.service, asked.to) {
-        (Some(_), Some(_)) => {
-            Err(Failure::new(ErrorCode::BadRequest, "a single service returns to its last version: leave out `to`"))
-        }
+        (Some(_), Some(_)) => Err(Failure::new(
+            ErrorCode::BadRequest,
+            "a single service can only be rolled back to its previous version: omit `to`",
+        )),
         (Some(service), None) if !stack.spec.services.contains_key(service) => {
             Err(missing(format!("there is no service `{name}/{service}`")))
         }
         (Some(service), None) => stack
             .with_former_service(service)
-            .ok_or_else(|| missing(format!("no former version of `{name}/{service}` is kept"))),
+            .ok_or_else(|| missing(format!("there is no previous version of `{name}/{service}` in the history"))),
         (None, to) => {
             let found = stack.version(to).map(|(revision, spec)| (revision, spec.clone()));
             found.ok_or_else(|| {
                 missing(match to {
-                    Some(to) => format!("no former version {to} of stack `{name}` is kept"),
-                    None => format!("no former version of stack `{name}` is kept"),
+                    Some(to) => format!("there is no previous version {to} of stack `{name}` in the history"),
+                    None => format!("there is no previous version of stack `{name}` in the history"),
                 })
             })
         }

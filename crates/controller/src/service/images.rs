@@ -18,34 +18,31 @@ use super::signed::{self, KeptContent};
 use super::{Context, Deadline, Failure};
 use crate::mesh::with_request_id;
 
-/// A host that does not say what images it has in this time is not waited for.
+/// The timeout for a host to list its images.
 const ASK_HOST: Duration = Duration::from_secs(3);
 
-/// Why an image's name leads nowhere.
+/// An error resolving an image name.
 #[derive(Debug, thiserror::Error)]
 #[error("image `{reference}`: {reason}")]
 pub struct ResolveImageError {
     /// As in the stack file.
     pub reference: String,
-    /// What the registry said, or why it could not be asked. Without any credential.
+    /// The registry's error, or why it was unreachable. Never contains credentials.
     pub reason: String,
-    /// The registry refused the credentials, or their helper failed.
+    /// The registry rejected the credentials, or the credential helper failed.
     pub login_failed: bool,
 }
 
-/// Asks registries what a name means now. Given by the daemon, which has an engine.
+/// Resolves image names at their registries. Implemented by the daemon, which has an engine.
 pub trait ImageResolver: Send + Sync + 'static {
-    /// The digest of the manifest, or of the index of manifests, that the name stands for.
-    ///
-    /// # Errors
-    /// See [`ResolveImageError`].
+    /// The digest of the manifest or index that the name currently refers to.
     fn resolve<'call>(
         &'call self,
         reference: &'call str,
         credential: Option<&'call RegistryCredential>,
     ) -> BoxFuture<'call, Result<Digest, ResolveImageError>>;
 
-    /// The signatures of an image at its registry, not verified. The error is the reason, for people.
+    /// Fetches an image's signatures from its registry, without verifying them. The error is a human-readable reason.
     fn signatures<'call>(
         &'call self,
         reference: &'call str,
@@ -55,18 +52,18 @@ pub trait ImageResolver: Send + Sync + 'static {
         Box::pin(async move { Err(format!("the signatures of {reference} cannot be read")) })
     }
 
-    /// Reads a small document that the cluster keeps, wherever it is. The error is the reason, for people.
+    /// Reads a small document stored in the cluster, from any host. The error is a human-readable reason.
     fn read_kept(&self, kept: KeptContent) -> BoxFuture<'_, Result<Vec<u8>, String>> {
         Box::pin(async move { Err(format!("{} cannot be read", kept.content)) })
     }
 }
 
-/// The digest that stands in a reference itself.
+/// The digest contained in a reference, if any.
 fn digest_in(reference: &str) -> Option<Digest> {
     reference.rsplit_once('@').and_then(|(_, digest)| digest.parse().ok())
 }
 
-/// The repository of the state that a reference means.
+/// The repository in the state that a reference refers to.
 pub(super) fn stored_name(state: &State, reference: &Reference) -> String {
     let name = reference.name();
     let names = match images::own_path(state, &name) {
@@ -89,24 +86,25 @@ fn bypass_mirror(state: &State, service: &mut ServiceSpec) {
     }
 }
 
-/// The warning for a loaded or pushed image whose name is that of another registry.
+/// The warning for a loaded or pushed image that shadows an image of another registry.
 fn hides_registry(state: &State, reference: &str) -> Option<String> {
     let registry = registry_of(reference);
     let is_built = kept_with_build(state, reference).is_some_and(|(_, build)| build.is_some());
     let is_foreign = reference.starts_with(&format!("{registry}/")) && images::own_path(state, reference).is_none();
     (is_foreign && !is_built).then(|| {
         format!(
-            "it was loaded or pushed into the cluster, so {registry} is not asked. `stack image pull {reference}` returns to the registry, `pull_policy: never` confirms the copy"
+            "it was loaded or pushed into the cluster, so {registry} is not queried. Run `stack image pull \
+             {reference}` to use the registry again, or set `pull_policy: never` to confirm the cluster's copy"
         )
     })
 }
 
-/// The image that the cluster keeps by a name.
+/// The image stored in the cluster under a name.
 fn kept(state: &State, reference: &str) -> Option<Digest> {
     kept_with_build(state, reference).map(|(digest, _)| digest.clone())
 }
 
-/// The same, with the identity of the build that made it.
+/// Like `kept`, plus the identity of the build that produced it.
 pub(super) fn kept_with_build<'a>(state: &'a State, reference: &str) -> Option<(&'a Digest, Option<&'a Digest>)> {
     let named: Reference = reference.parse().ok()?;
     let name = stored_name(state, &named);
@@ -114,39 +112,38 @@ pub(super) fn kept_with_build<'a>(state: &'a State, reference: &str) -> Option<(
     Some((repository.tags.get(tag)?, repository.builds.get(tag)))
 }
 
-/// The image of another registry that last came by a name through the cluster's own: for when that registry does not answer.
+/// The image most recently mirrored under a name, as a fallback when its registry is unreachable.
 fn mirrored(state: &State, reference: &str) -> Option<Digest> {
     let named: Reference = reference.parse().ok()?;
     let name = images::mirrored_name(&images::path_of_registry(&named.name()));
     images::tagged(state, &name, named.tag().unwrap_or("latest")).cloned()
 }
 
-/// Who says what an image's name means.
+/// The source that determines what an image name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Authority {
-    /// The hosts that have it by that name: this.
+    /// The hosts have it under that name, with this digest.
     Hosts(Digest),
-    /// Its registry. Where that does not answer: this.
+    /// Its registry, with a fallback in case that is unreachable.
     Registry { otherwise: Option<Otherwise> },
-    /// Nobody: the registry may not be asked, and no host has it.
+    /// None: the registry may not be queried, and no host has it.
     Nobody,
 }
 
-/// What a name means while its registry does not answer.
+/// The fallback digest for a name whose registry is unreachable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Otherwise {
-    /// What the stack runs by that name.
+    /// The digest that the stack currently runs.
     Deployed(Digest),
-    /// What hosts have by that name.
+    /// The digest that hosts have.
     Hosts(Digest),
-    /// What the cluster keeps by that name.
+    /// The digest stored in the cluster.
     Kept(Digest),
 }
 
-/// `found` is what the hosts have by the name. An image that was loaded on hosts is what was loaded, and any other is what
-/// its registry says now, unless the policy says otherwise: `always` takes the registry's word alone, `never` that of
-/// the hosts alone. Where more than one answer is right, it is what the stack runs by that name, so that a deploy of
-/// what is deployed changes nothing.
+/// `found` is what the hosts have under the name. By default a loaded image resolves to itself and any other through
+/// its registry; `always` uses only the registry, and `never` only the hosts. If several results are valid, the
+/// deployed one wins, so that redeploying changes nothing.
 fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>) -> Authority {
     let choose = |images: &mut dyn Iterator<Item = &ImageView>| {
         let mut digests: Vec<&Digest> = images.map(|image| &image.digest).collect();
@@ -167,7 +164,7 @@ fn authority(policy: PullPolicy, found: &[ImageView], deployed: Option<&Digest>)
     }
 }
 
-/// What the services of a stack run by each name: where they differ, what the first of them does.
+/// The digest that a stack runs for each image name. If its services differ, the first one wins.
 fn deployed(state: &State, stack: &StackName) -> BTreeMap<String, Digest> {
     let mut found = BTreeMap::new();
     let services = state.stacks.get(stack).map(|stack| &stack.spec.services);
@@ -181,10 +178,10 @@ fn deployed(state: &State, stack: &StackName) -> BTreeMap<String, Digest> {
     found
 }
 
-/// The number of names that are looked up at once.
+/// The number of concurrent lookups.
 const AT_ONCE: usize = 8;
 
-/// Fills in the digests of all images of a stack, each as its pull policy says.
+/// Resolves the digests of all of a stack's images according to their pull policies.
 pub(super) async fn pin(
     context: &Context,
     state: &State,
@@ -193,7 +190,7 @@ pub(super) async fn pin(
 ) -> Result<Vec<ResolvedImage>, Failure> {
     let deployed = deployed(state, &spec.name);
     spec.services.values_mut().for_each(|service| bypass_mirror(state, service));
-    // An image that is mounted is looked for as the service's own is.
+    // Mounted images use the service's pull policy.
     let keys = |service: &ServiceSpec| -> Vec<(String, PullPolicy)> {
         let policy = service.container.pull_policy;
         service.container.images().map(|image| (image.reference.clone(), policy)).collect()
@@ -214,13 +211,13 @@ pub(super) async fn pin(
         }
     }
     let mut images: Vec<ResolvedImage> = resolved.into_values().collect();
-    // Those of one reference are next to each other.
+    // Entries for the same reference are adjacent.
     images.dedup();
     signed::check(context, state, &images).await?;
     Ok(images)
 }
 
-/// Fills in the digests that one service lacks. A tag that has moved since does not change a pinned image.
+/// Resolves the digests that one service lacks. An already pinned image is unaffected if its tag has moved.
 pub(super) async fn pin_service(
     context: &Context,
     state: &State,
@@ -257,7 +254,7 @@ async fn resolve(
     if let Some(digest) = digest_in(reference) {
         return Ok(answer(digest, ImageSource::Reference));
     }
-    // Every host gets it from those that keep it.
+    // Every host can fetch it from the hosts that store it.
     let everywhere = |digest| {
         let all = state.nodes.values().filter(|node| node.readiness == Readiness::Ready).count();
         let all = u32::try_from(all).unwrap_or(u32::MAX);
@@ -280,14 +277,14 @@ async fn resolve(
     };
     let otherwise = match authority(policy, &found, deployed) {
         Authority::Hosts(digest) => return Ok(ResolvedImage { warning, ..on_hosts(digest) }),
-        // The cluster's own registry is one, too.
+        // Fall back to the cluster's own registry.
         Authority::Registry { otherwise } => {
             otherwise.or(kept.or_else(|| mirrored(state, reference)).map(Otherwise::Kept))
         }
         Authority::Nobody => {
             return Err(ResolveImageError {
                 reference: reference.to_owned(),
-                reason: format!("none of {asked} hosts has it loaded, and its pull policy is `never`"),
+                reason: format!("none of {asked} hosts has it loaded, but its pull policy is `never`"),
                 login_failed: false,
             }
             .into());
@@ -296,7 +293,7 @@ async fn resolve(
     let credential = state.registry_credential(reference);
     match (in_time(reference, deadline, context.resolver.resolve(reference, credential)).await, otherwise) {
         (Ok(digest), _) => Ok(answer(digest, ImageSource::Registry)),
-        // An outage ends by itself. An expired login does not, and each deploy would succeed with the old image.
+        // An outage is temporary, but an expired login is not, and every deploy would silently use the old image.
         (Err(error), _) if error.login_failed && !is_kept => Err(Failure::from(error).with_hint(format!(
             "renew the login with `stack registry login {}`; `pull_policy: never` uses the image that the hosts have",
             registry_of(reference)
@@ -308,14 +305,14 @@ async fn resolve(
                 Otherwise::Hosts(digest) => on_hosts(digest),
                 Otherwise::Kept(digest) => everywhere(digest),
             };
-            let warning = (!is_kept).then(|| format!("the last known version is used: {}", error.reason));
+            let warning = (!is_kept).then(|| format!("using the last known version: {}", error.reason));
             Ok(ResolvedImage { warning, ..known })
         }
         (Err(error), None) => Err(error.into()),
     }
 }
 
-/// What a registry answers, if it does before `deadline`.
+/// Queries a registry, with a timeout at `deadline`.
 async fn in_time(
     reference: &str,
     deadline: Deadline,
@@ -324,12 +321,12 @@ async fn in_time(
     let Some(at) = deadline.0 else { return answer.await };
     tokio::time::timeout_at(at, answer).await.unwrap_or_else(|_| {
         let registry = registry_of(reference);
-        let reason = format!("its registry, {registry}, did not answer in the time that the command has");
+        let reason = format!("its registry, {registry}, did not respond within the command's timeout");
         Err(ResolveImageError { reference: reference.to_owned(), reason, login_failed: false })
     })
 }
 
-/// How many hosts were asked, and what those that have the image answered.
+/// The number of hosts queried, and the responses of those that have the image.
 async fn ask_hosts(context: &Context, state: &State, reference: &str, deadline: Deadline) -> (u32, Vec<ImageView>) {
     let timeout = deadline.first_step(ASK_HOST);
     let query = ImageQuery { reference: reference.to_owned() };
@@ -374,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pull_policy_says_who_is_asked() {
+    fn the_pull_policy_selects_the_source() {
         let (pulled, loaded) = (on_a_host("a", "registry"), on_a_host("b", "loaded"));
         let hosts = |image: &ImageView| Authority::Hosts(image.digest.clone());
         let both = [pulled.clone(), loaded.clone()];
@@ -395,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_deployed_stays_where_it_is_one_of_the_answers() {
+    fn the_deployed_digest_is_kept_if_it_is_a_valid_result() {
         let (one, other) = (on_a_host("a", "loaded"), on_a_host("b", "loaded"));
         let both = [one.clone(), other.clone()];
         for kept in [&one, &other] {
@@ -403,7 +400,7 @@ mod tests {
                 assert_eq!(authority(policy, &both, Some(&kept.digest)), Authority::Hosts(kept.digest.clone()));
             }
         }
-        // Everybody has a new one: it is wanted.
+        // Every host has a new image, so that one is used.
         let old = on_a_host("c", "loaded").digest;
         assert_eq!(
             authority(PullPolicy::Missing, std::slice::from_ref(&other), Some(&old)),
@@ -416,7 +413,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_in_the_reference_is_taken() {
+    fn a_digest_in_the_reference_is_used() {
         let digest = format!("sha256:{}", "a".repeat(64));
         assert_eq!(digest_in(&format!("host:5000/app:1@{digest}")).unwrap().as_str(), digest);
         assert_eq!(digest_in("host:5000/app:1"), None);

@@ -15,7 +15,7 @@ use stack_planner::{Command, Network, network_document};
 
 use super::{Context, Failure, hosts};
 
-/// A host that does not say in this time what it does is not waited for.
+/// The timeout for a host to report its network state.
 const ASK_HOST: Duration = Duration::from_secs(3);
 
 pub async fn list(context: &Context) -> Result<Vec<NetworkView>, Failure> {
@@ -48,7 +48,7 @@ async fn ask_host(context: &Context, node: Option<&Node>) -> Result<HostNetworks
     hosts::call(context, node, route, ASK_HOST).await.map_err(|failure| failure.0.message)
 }
 
-/// Pure. What a host's answer says of one network, which was decided as of this generation.
+/// Pure. Whether a host's response shows that it has applied a network's `generation`.
 fn convergence(name: &str, generation: u64, answer: Result<HostNetworksView, String>) -> Convergence {
     match answer {
         Err(reason) => Convergence::Unknown { reason },
@@ -143,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_is_behind_until_it_has_done_what_was_decided_last() {
+    fn a_host_is_behind_until_it_applies_the_latest_generation() {
         let answer = |done: Option<u64>, problem: Option<&str>| HostNetworksView {
             generations: done.map(|done| ("shop_default".to_owned(), done)).into_iter().collect(),
             problem: problem.map(str::to_owned),

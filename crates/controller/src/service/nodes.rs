@@ -21,7 +21,7 @@ use super::{Context, Failure, views};
 use crate::mesh::with_request_id;
 use crate::store::membership::survives_removal;
 
-/// A removed host that does not answer in this time is left alone.
+/// The timeout for notifying a removed host.
 const TOLD: Duration = Duration::from_secs(5);
 
 fn leader(context: &Context) -> Option<NodeId> {
@@ -58,13 +58,13 @@ pub async fn remove(context: &Context, text: String, query: RemoveNodeQuery) -> 
         let (path, target) = (routes::HOST_LEAVE.path, (node.id, node.address));
         let told = context.store.mesh().post(target, path, with_request_id(&context.request_id), "".into(), TOLD).await;
         if let Err(error) = told {
-            tracing::warn!(node = node.name, %error, "the removed host does not know that it was removed");
+            tracing::warn!(node = node.name, %error, "could not notify the removed host");
         }
     }
     Ok(removed)
 }
 
-/// A host ends its membership itself.
+/// Handles a host's request to leave the cluster.
 pub async fn leave(context: &Context, body: LeavingRequest) -> Result<RemovedNodeView, Failure> {
     only_the_leader(context)?;
     context.store.read_barrier().await?;
@@ -82,7 +82,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
             node.name
         );
         return Err(
-            Failure::new(ErrorCode::Conflict, message).with_hint("start it, or give its data up with `--force`")
+            Failure::new(ErrorCode::Conflict, message).with_hint("start it, or discard its data with `--force`")
         );
     }
     if !force {
@@ -92,7 +92,7 @@ async fn remove_node(context: &Context, id: NodeId, force: bool) -> Result<Remov
     Ok(RemovedNodeView { revision, changed, lost_volumes, lost_images })
 }
 
-/// Refuses to give up the only copy of a volume or an image.
+/// Rejects a removal that would lose the only copy of a volume or an image.
 fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), Failure> {
     let lists = [("volumes", volumes), ("images", images)].into_iter().filter(|(_, names)| !names.is_empty());
     let lists: Vec<String> = lists.map(|(kind, names)| format!("these {kind}: {}", names.join(", "))).collect();
@@ -104,20 +104,20 @@ fn keep_data(node: &Node, volumes: &[String], images: &[String]) -> Result<(), F
         Readiness::Ready => format!("move them with `stack node drain {} --move-volumes --wait`", node.name),
         Readiness::Down => "start the host, promote standby copies, or restore backups on other hosts".to_owned(),
     };
-    Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("{remedy}; `--force` gives them up")))
+    Err(Failure::new(ErrorCode::Conflict, message).with_hint(format!("{remedy}; `--force` discards them")))
 }
 
-/// Refuses to give up a controller that the majority needs.
+/// Rejects the removal of a controller that is needed for quorum.
 pub(super) fn keep_majority(context: &Context, state: &stack_planner::State, node: &Node) -> Result<(), Failure> {
     if let Some(controller) = state.controllers.get(&node.id) {
         let (_, ready) = context.store.wanted_members();
         if !survives_removal(&context.store.membership(), controller.raft_id, &ready) {
             let message = format!(
-                "without `{}` fewer than a majority of the controllers would be up, and the cluster could not accept changes",
+                "without `{}` the controllers would lose quorum, and the cluster could not accept changes",
                 node.name
             );
             return Err(Failure::new(ErrorCode::Conflict, message)
-                .with_hint("bring the other controllers up, or let another one join, first"));
+                .with_hint("first bring the other controllers up, or add another one"));
         }
     }
     Ok(())

@@ -1,4 +1,4 @@
-//! Containers for one command, with all that a service has. The state does not know them: their host makes and removes them.
+//! One-off containers with a service's configuration. They are not in the state; their host creates and removes them.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,7 +20,7 @@ use super::nodes::find_node;
 use super::task_streams::{IncomingFrames, converse, opens_tasks, words};
 use super::{Context, Failure};
 
-/// Where a container for one command is made.
+/// Where a one-off container runs.
 struct Place<'state> {
     node: &'state Node,
     slot: Slot,
@@ -53,25 +53,25 @@ fn place<'state>(
     for (home, volume) in volumes::needed(state, key, service, slot) {
         let found = find_node(state, &home.to_string())?;
         if let Some(other) = node.filter(|node| node.id != home) {
-            let message = format!("the data of volume `{volume}` is on {}, and not on {}", found.name, other.name);
+            let message = format!("the data of volume `{volume}` is on {}, not on {}", found.name, other.name);
             return Err(refuse(message).with_hint("without `--node` the command runs where the data is"));
         }
         if state.volumes.get(volume.as_ref()).is_some_and(|home| home.moving.is_some()) {
             return Err(
-                refuse(format!("volume `{volume}` moves to another host")).with_hint("try again when it has moved")
+                refuse(format!("volume `{volume}` is moving to another host")).with_hint("try again when it has moved")
             );
         }
         node = Some(found);
     }
     let node = node.or_else(|| tasks.first().and_then(|task| state.nodes.get(&task.node)));
-    // Constraints are the planner's to understand.
+    // Only the planner evaluates constraints.
     let any = || {
         let fits = |node: &&Node| is_up(node.id) && node.availability == Availability::Active;
         let nodes = state.nodes.values().filter(|_| service.spec.placement.constraints.is_empty());
         nodes.filter(fits).min_by_key(|node| &node.name)
     };
     let node = node.or_else(any).ok_or_else(|| {
-        refuse(format!("no task of {key} runs, so no host is given")).with_hint("name one: `--node NODE`")
+        refuse(format!("no task of {key} is running, so no host can be chosen")).with_hint("specify one: `--node NODE`")
     })?;
     if !is_up(node.id) {
         return Err(refuse(format!("{} is down", node.name)));
@@ -86,7 +86,7 @@ fn place<'state>(
         (Some(_), Some(task)) => Ok(Place { node, slot, joins: Some(task.id) }),
         (Some(network), None) => {
             let message = format!(
-                "network `{network}` takes no further containers, and no task of {key} runs on {} to share its address",
+                "network `{network}` is not attachable, and no task of {key} runs on {} to share its address",
                 node.name
             );
             Err(refuse(message).with_hint("set `attachable: true` for the network in the stack file, and deploy it"))
@@ -106,7 +106,7 @@ pub async fn run(context: &Context, stack: StackName, frames: IncomingFrames<Run
     let shipped = spec.container.relative_mounts.values().filter_map(|mount| Some(mount.shipped()?.image.clone()));
     let images: std::collections::BTreeSet<_> = shipped.collect();
     if !images.is_empty() && !state.tasks_of(&key).any(|task| task.node == node.id && task.spec == spec) {
-        // Hosts get only the images of their own tasks.
+        // Hosts can normally fetch only the images of their own tasks, so grant access.
         let until = context.store.time() + stack_model::Milliseconds::from_seconds(3600);
         context.propose(stack_planner::Command::LendImages { node: node.id, images, until }).await?;
     }

@@ -10,7 +10,7 @@ use stack_model::{Contents, NodeId, ServiceKey, Slot, StackName, TaskFile, TaskI
 use stack_planner::volumes::left_path;
 use stack_planner::{Change, Command, Entry, Ids, NewTask, Rejected, Service, State};
 
-/// Tries a deploy. `state` stays as it is.
+/// Simulates a deploy without modifying `state`.
 pub(super) fn dry_run(
     state: &State,
     now: Timestamp,
@@ -53,7 +53,7 @@ pub(super) fn dry_run(
     })
 }
 
-/// The revision of a stack that a deploy replaces; 0: there is none.
+/// The stack revision that a deploy replaces, or 0 for a new stack.
 pub(super) fn revision(state: &State, name: &StackName) -> u64 {
     state.stacks.get(name).filter(|stack| !stack.removing).map_or(0, |stack| stack.revision)
 }
@@ -94,7 +94,7 @@ impl Moves {
     fn note(&mut self, state: &State, change: &Change) {
         match change {
             Change::StartTask { start } => {
-                // The task whose place a held one takes is stopped once that one is prepared.
+                // A held task's predecessor is stopped once the held task is prepared.
                 let before = state.tasks_in(&start.service, start.slot).filter(|task| start.held && task.is_active());
                 for task in before {
                     self.stop(state, task.id);
@@ -192,7 +192,7 @@ fn differences(before: &ServiceSpec, after: &ServiceSpec) -> Vec<Difference> {
     found
 }
 
-/// Secrets and configs that hold something else than before. What they hold is not told, and its name says nothing to people.
+/// The secrets and configs whose content changed. Neither the content nor its opaque id is shown.
 fn files(before: &TaskSpec, after: &TaskSpec) -> Vec<Difference> {
     let changed = |file: &&TaskFile| {
         let same = |old: &TaskFile| old.kind == file.kind && old.name == file.name;
@@ -204,13 +204,13 @@ fn files(before: &TaskSpec, after: &TaskSpec) -> Vec<Difference> {
         .filter(changed)
         .map(|file| Difference {
             path: format!("{} {}", file.kind, file.name),
-            old: Some("what it held".to_owned()),
-            new: Some("another content".to_owned()),
+            old: Some("old content".to_owned()),
+            new: Some("new content".to_owned()),
         })
         .collect()
 }
 
-/// Goes down where both sides are objects; anything else is compared as a whole.
+/// Recurses where both sides are objects; any other values are compared as a whole.
 fn compare(path: String, before: Option<&Value>, after: Option<&Value>, found: &mut Vec<Difference>) {
     if before == after {
         return;

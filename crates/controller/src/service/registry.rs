@@ -1,4 +1,4 @@
-//! The names and tags of the cluster's registry, for the hosts that offer it.
+//! The names and tags of the cluster's registry, for the hosts that serve it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -106,7 +106,7 @@ pub async fn answer(context: &Context, request: RegistryRequest) -> Result<Regis
             let node = state.nodes.get(&request.node).ok_or_else(|| {
                 Failure::new(ErrorCode::Forbidden, format!("node {} was removed from the cluster", request.node))
             })?;
-            // Names of the cluster's own connections are never among them.
+            // Never include the `.stack` names used for the cluster's internal connections.
             let fits = |name: &&String| !name.is_empty() && !name.ends_with(".stack");
             let names: BTreeSet<String> = [&node.description.hostname, &node.name]
                 .into_iter()
@@ -121,7 +121,7 @@ pub async fn answer(context: &Context, request: RegistryRequest) -> Result<Regis
             let target = match (tag, digest) {
                 (Some(tag), _) => ImageTarget::Tag(tag),
                 (None, Some(digest)) => ImageTarget::Digest(digest),
-                (None, None) => return Err(Failure::new(ErrorCode::BadRequest, "neither a tag nor a digest is named")),
+                (None, None) => return Err(Failure::new(ErrorCode::BadRequest, "a tag or a digest is required")),
             };
             let command = Command::RemoveManifest { repository, target, sweep: false };
             match context.propose(command).await {
@@ -133,7 +133,7 @@ pub async fn answer(context: &Context, request: RegistryRequest) -> Result<Regis
     })
 }
 
-/// Waits until another host has a copy, too, if there is one that can.
+/// Waits until a second host has a copy, if any is eligible.
 async fn until_copied(context: &Context, digest: &Digest) {
     let copies = context.store.tuning().image_copies;
     let mut states = context.store.watch();
@@ -142,6 +142,6 @@ async fn until_copied(context: &Context, digest: &Digest) {
         state.images.manifests.get(digest).is_none_or(|stored| stored.holders.len() >= wanted)
     });
     if !matches!(tokio::time::timeout(COPIED, copied).await, Ok(Ok(_))) {
-        tracing::warn!(%digest, "an image is on one host so far; the copies on others follow");
+        tracing::warn!(%digest, "an image is on only one host so far; replication continues in the background");
     }
 }

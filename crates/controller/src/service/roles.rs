@@ -1,4 +1,5 @@
-//! Promotes and demotes nodes. The state changes first. The host learns of it by its next heartbeat, and asks for a certificate.
+//! Promotes and demotes nodes. The state changes first. The host learns of it from its next heartbeat, and requests a
+//! new certificate.
 
 use rand::Rng as _;
 use stack_api::ErrorCode;
@@ -30,11 +31,11 @@ pub async fn set(context: &Context, text: String, body: SetRoleRequest) -> Resul
             None
         }
     };
-    tracing::info!(node = node.name, role = body.role.as_str(), "change of a role");
+    tracing::info!(node = node.name, role = body.role.as_str(), "role change");
     context.write(Command::SetRole { id: node.id, raft_id }).await
 }
 
-/// Certifies a host for the role that the state gives it.
+/// Issues a host a certificate for its role in the state.
 pub async fn certify(context: &Context, body: RoleRequest) -> Result<RoleResponse, Failure> {
     only_the_leader(context)?;
     let state = context.read().await?;
@@ -42,7 +43,7 @@ pub async fn certify(context: &Context, body: RoleRequest) -> Result<RoleRespons
         return Err(left_behind());
     }
     let (role, seat) = (find_node(&state, &body.node.to_string())?.role, seat(&state, body.node));
-    // The host drops its log after this answer. Until Raft has let it go, the others may need its vote.
+    // The host deletes its log after this response, but the others may need its vote until Raft has removed it.
     let members = context.store.membership().members;
     if members.iter().any(|(id, member)| member.node == body.node && Some(*id) != seat.raft_id) {
         return Err(Failure::new(

@@ -1,4 +1,4 @@
-//! Sessions of agents. Only the leader serves them; a follower answers with the leader's address.
+//! Agent sessions. Only the leader serves them; a follower responds with the leader's address.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -25,7 +25,7 @@ use super::{Context, Failure, roles, views, written};
 /// A long poll without a change returns after this time.
 const LONG_POLL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether a host was a controller before the others went on without it: after a recovery, or from a backup.
+/// Whether a host was a controller before the cluster was recovered or restored without it.
 pub(super) fn is_left_behind(state: &State, node: NodeId) -> bool {
     let was_controller = state.nodes.get(&node).is_some_and(|node| node.role == NodeRole::Controller);
     was_controller && !state.controllers.contains_key(&node)
@@ -33,17 +33,18 @@ pub(super) fn is_left_behind(state: &State, node: NodeId) -> bool {
 
 pub(super) fn left_behind() -> Failure {
     Failure::new(ErrorCode::Conflict, "the cluster was recovered without the controller of this host")
-        .with_hint("`stack cluster join` on this host makes it a member again; its containers, volumes and images stay")
+        .with_hint("run `stack cluster join` on this host to rejoin; its containers, volumes and images are kept")
 }
 
-/// Of hosts with one identity the first speaks for the node. Answers one that was refused lately.
+/// Accepts only the first of several hosts with the same identity. Returns the address of a recently rejected clone, if
+/// any.
 fn only_one_host(context: &Context, node: NodeId, life: Option<&Life>) -> Result<Option<SocketAddr>, Failure> {
     if is_left_behind(&context.store.state(), node) {
         return Err(left_behind());
     }
     let Some(life) = life else { return Ok(None) };
     context.control.speaks(node, life).map_err(|twin| {
-        let hint = "switch this host off, or give it an identity of its own: docs/operations.md, \"Copied disks\"";
+        let hint = "shut this host down, or give it its own identity: docs/operations.md, \"Copied disks\"";
         Failure::new(ErrorCode::Conflict, twin.to_string()).with_hint(hint)
     })
 }
@@ -54,7 +55,7 @@ pub(super) fn only_the_leader(context: &Context) -> Result<(), Failure> {
     }
     match context.store.leader().filter(|leader| leader.node != context.store.node()) {
         Some(leader) => {
-            let mut body = ErrorBody::new(ErrorCode::NotLeader, "this controller does not lead");
+            let mut body = ErrorBody::new(ErrorCode::NotLeader, "this controller is not the leader");
             body.leader = Some(leader.address.to_string());
             Err(Failure(body))
         }
@@ -114,7 +115,7 @@ pub async fn heartbeat(context: &Context, body: HeartbeatRequest) -> Result<Hear
 
 pub async fn assignment(context: &Context, query: AssignmentQuery) -> Result<AssignmentResponse, Failure> {
     only_the_leader(context)?;
-    // A leader that was just deposed does not know it yet; the barrier does.
+    // The barrier detects a leader that was just deposed and has not noticed yet.
     context.store.read_barrier().await?;
     context.control.heard(query.node);
     let has_changed = |state: &State| {
@@ -133,10 +134,10 @@ pub async fn reconcile(context: &Context, mut host: HostState) -> Result<Written
     only_the_leader(context)?;
     let node = host.assignment.node;
     if host.report.node != node {
-        return Err(Failure::new(ErrorCode::Forbidden, "the report is of another node"));
+        return Err(Failure::new(ErrorCode::Forbidden, "the report is for another node"));
     }
     context.control.heard(node);
-    // Ended tasks are most of an assignment, and would fill the entry.
+    // Finished tasks make up most of an assignment and would bloat the entry.
     host.assignment.tasks.retain(|_, assigned| assigned.desired == DesiredState::Running);
     context.write(Command::Reconcile { host: Box::new(host) }).await
 }

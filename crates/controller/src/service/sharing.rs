@@ -1,5 +1,5 @@
-//! Images between hosts: where a host gets a part of an image, which hosts may have it, and which images of the cluster a host
-//! keeps.
+//! Image distribution between hosts: where a host fetches a blob, which hosts may access it, and which cluster images a
+//! host stores.
 
 use std::collections::BTreeSet;
 use std::time::Instant;
@@ -16,8 +16,8 @@ fn runs(task: &Task, image: &Digest) -> bool {
     task.spec.container.image_digests().any(|digest| digest == image)
 }
 
-/// A node may have an image if one of its tasks needs it, if it keeps a copy for the cluster, or if it builds with it. Nodes with a registry answer for
-/// all images of the cluster, and controllers read their signatures.
+/// A node may access an image if one of its tasks needs it, if it stores a copy for the cluster, or if it builds with
+/// it. Nodes with a registry serve all cluster images, and controllers read their signatures.
 fn may_have(state: &stack_planner::State, node: NodeId, image: &Digest) -> bool {
     let serves = || {
         state.controllers.contains_key(&node)
@@ -29,13 +29,13 @@ fn may_have(state: &stack_planner::State, node: NodeId, image: &Digest) -> bool 
         || state.images.manifests.contains_key(image) && serves()
 }
 
-/// The nodes that have an image: their tasks are beyond its pull.
+/// The nodes that have an image because their tasks are past the pull.
 fn have(state: &stack_planner::State, image: &Digest) -> BTreeSet<NodeId> {
     let has_it = |task: &&Task| matches!(task.status.phase, Phase::Starting | Phase::Running) && runs(task, image);
     state.tasks.values().filter(has_it).map(|task| task.node).collect()
 }
 
-/// Whether a host that answers has an image of the cluster.
+/// Whether a reachable host has a cluster image.
 pub(super) fn is_available(state: &stack_planner::State, image: &Digest) -> bool {
     let mut has = have(state, image);
     has.extend(images::holders(state, image, image).into_iter().flatten());
@@ -64,7 +64,7 @@ pub async fn answer(context: &Context, request: ImagesRequest) -> Result<ImagesA
                     let holders = holders.collect::<Vec<_>>().join(", ");
                     let reason = match holders.as_str() {
                         "" => "no host has it any more".to_owned(),
-                        holders => format!("{holders} should have it, and did not send it"),
+                        holders => format!("{holders} should have it, but did not send it"),
                     };
                     ImagesAnswer::Nowhere { reason }
                 }
@@ -74,7 +74,7 @@ pub async fn answer(context: &Context, request: ImagesRequest) -> Result<ImagesA
         ImagesQuestion::Ended { image, blob, received, wrong } => {
             for sender in &wrong {
                 let name = state.nodes.get(sender).map_or("", |node| node.name.as_str());
-                tracing::warn!(node = %sender, name, %blob, told_by = %node, "a host sent wrong content of an image");
+                tracing::warn!(node = %sender, name, %blob, told_by = %node, "a host sent corrupt image content");
             }
             context.control.sources().ended(node, &(image, blob), received, &wrong);
             ImagesAnswer::Noted

@@ -22,7 +22,7 @@ fn stored(state: &ClusterState, name: &StackName, request: &MountRequest) -> Opt
     let stack = state.stacks.get(name).filter(|stack| !stack.removing)?;
     let mut mounts = stack.spec.relative_mounts().filter(|(key, _)| **key == request.volume);
     let is_current = |files: &&ShippedFiles| request.digest.as_ref().is_none_or(|digest| files.listing == *digest);
-    // After the loss of their hosts the client uploads them again.
+    // If the hosts that stored the files are lost, the client uploads them again.
     let is_kept = |files: &&ShippedFiles| {
         request.digest.is_none()
             || state.images.manifests.contains_key(&files.image) && is_available(state, &files.image)
@@ -82,8 +82,8 @@ fn volume_at<'a>(container: &'a ContainerSpec, target: &str) -> Option<&'a Strin
     }
 }
 
-/// Pure. Refuses a deploy that would detach the data of an unchanged relative mount. Returns warnings about data that an edit of the
-/// stack file detaches.
+/// Pure. Rejects a deploy that would detach the data of an unchanged relative mount. Returns warnings about data that
+/// an edit of the stack file detaches.
 pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String>, Failure> {
     let refuse = |message: String, hint: &str| Err(Failure::new(ErrorCode::Unprocessable, message).with_hint(hint));
     if let Some((_, mount)) = spec.relative_mounts().find(|(_, mount)| mount.files == Shipment::Pending) {
@@ -101,7 +101,7 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
         if let Some(new) = keys.get(source).filter(|new| **new != key && state.volumes.contains_key(&volume)) {
             return refuse(
                 format!(
-                    "the data of `{source}` is in volume {volume}, and this file gives it {}",
+                    "the data of `{source}` is in volume {volume}, but this file maps it to {}",
                     full_name(spec, new)
                 ),
                 &format!(
@@ -142,7 +142,8 @@ pub(super) fn check(state: &ClusterState, spec: &StackSpec) -> Result<Vec<String
             if has_tmpfs(after, target) && after.configs.iter().any(is_below) {
                 return refuse(
                     format!("`{name}` would get a tmpfs at {target} in place of its data in volume {volume}"),
-                    "an earlier release of `stack` made this version of the stack: deploy its files with the current one",
+                    "this version of the stack was created by an earlier release of `stack`: deploy its files with \
+                     the current release",
                 );
             }
             warnings.push(format!("`{name}` no longer sees its data at {target}. The data stays in volume {volume}"));

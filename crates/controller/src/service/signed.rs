@@ -1,4 +1,4 @@
-//! Refuses images without the signatures that the cluster's rules demand.
+//! Rejects images that lack the signatures that the cluster's rules require.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,23 +12,22 @@ use stack_planner::{State, images, trust};
 use super::{Context, Failure};
 use crate::signatures::VerifyingKey;
 
-/// The most remembered signatures.
+/// The maximum number of cached verifications.
 const MOST: usize = 10_000;
 
-/// Images whose signature by a key was verified: the digest, and the key.
+/// A cache of verified signatures, by image digest and key.
 #[derive(Debug, Clone, Default)]
 pub struct Verified(Arc<Mutex<BTreeSet<(Digest, String)>>>);
 
 /// A manifest of the cluster's own registry, and one of its blobs.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KeptContent {
-    /// The manifest.
     pub manifest: Digest,
     /// The manifest itself, or a blob of it.
     pub content: Digest,
 }
 
-/// The signatures of an image that the cluster keeps: those at its tag, and its referrers.
+/// The signatures of an image stored in the cluster: those under its signature tag, and its referrers.
 async fn kept(context: &Context, state: &State, name: &str, image: &Digest) -> Result<Vec<Signature>, String> {
     let Some(repository) = state.images.repositories.get(name) else { return Ok(Vec::new()) };
     let read = |manifest: &Digest, content: &Digest| {
@@ -76,7 +75,7 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
         let refused = |reason: String| {
             let names: Vec<&str> = rules.iter().map(|(name, _)| *name).collect();
             let message =
-                format!("image `{reference}` needs a signature by {} and has none: {reason}", names.join(" or "));
+                format!("image `{reference}` requires a signature by {} but has none: {reason}", names.join(" or "));
             Failure::new(ErrorCode::Forbidden, message)
                 .with_hint(format!("sign {digest} with `cosign sign --key`, or change the rules: stack image trust ls"))
         };
@@ -91,7 +90,7 @@ pub(super) async fn check(context: &Context, state: &State, resolved: &[Resolved
             .find(|(_, rule)| VerifyingKey::read(&rule.key).is_ok_and(|key| key.signed(digest, &signatures)));
         let Some((_, rule)) = signed else {
             return Err(refused(match signatures.len() {
-                0 => "nobody signed it".to_owned(),
+                0 => "it is unsigned".to_owned(),
                 count => format!("its {count} signatures are by other keys or for other images"),
             }));
         };

@@ -11,9 +11,9 @@ use stack_planner::{Command, State};
 
 use super::{Context, Deadline, Failure, files, images, plan_view, shipping, views, volume_backups};
 
-/// A deploy that others overtake is judged anew so many times.
+/// The maximum number of attempts for a deploy that races with other deploys.
 const MOST_ATTEMPTS: usize = 5;
-/// A status query without news is answered after at most this time.
+/// The maximum long-poll duration for a status query, in milliseconds.
 const LONGEST_WAIT: u64 = 30_000;
 
 pub(super) fn stack_name(text: Option<&str>) -> Result<Option<StackName>, Failure> {
@@ -40,7 +40,7 @@ pub(super) fn same_name(name: &StackName, spec: &StackSpec) -> Result<(), Failur
     if spec.name == *name {
         return Ok(());
     }
-    let message = format!("the path names the stack `{name}`, the body the stack `{}`", spec.name);
+    let message = format!("the path names the stack `{name}`, but the body names `{}`", spec.name);
     Err(Failure::new(ErrorCode::BadRequest, message))
 }
 
@@ -78,12 +78,12 @@ pub async fn deploy(
             .iter()
             .any(|mount| matches!(mount.source, MountSource::Bind { .. }) && !mount.read_only)
     };
-    // Only tasks with files of a host have something to be told of.
+    // Only services with bind mounts can produce notes.
     let preview =
         spec.services.values().any(is_mounted).then(|| {
             plan_view::dry_run(&state, context.store.time(), (*spec).clone(), None, contents.clone(), Vec::new())
         });
-    // A place that was judged stays judged: a stack that somebody else deploys meanwhile is looked at again.
+    // Repeat the origin check if a concurrent deploy changed the stack.
     let origin = body.origin.as_ref();
     let judged = origin.filter(|_| !body.prune && body.expected_revision.is_none());
     let mut attempts = 0;
@@ -138,7 +138,7 @@ pub async fn status(context: &Context, name: StackName, query: StatusQuery) -> R
     context.store.read_barrier().await?;
     let wait = Duration::from_millis(query.wait_milliseconds.min(LONGEST_WAIT));
     let mut states = context.store.watch();
-    // Nothing new in time is an answer, too.
+    // On timeout, respond with the current status.
     let _ = tokio::time::timeout(wait, states.wait_for(|state| state.revision > query.after)).await;
     let state = context.store.state();
     Ok(views::stack_status(&state, &name))

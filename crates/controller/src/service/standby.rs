@@ -10,7 +10,7 @@ use stack_planner::{Command, reconciliation, standby, volumes};
 use super::nodes::find_node;
 use super::{Context, Failure};
 
-/// Pure. `status`: of [`standby::status`].
+/// Pure. `status` comes from [`standby::status`].
 pub(super) fn view(
     state: &stack_planner::State,
     status: &BTreeMap<String, Option<String>>,
@@ -24,7 +24,7 @@ pub(super) fn view(
         problem: match status.get(name) {
             _ if promoting => home.standby_problem.clone(),
             Some(problem) => problem.clone(),
-            None => Some("no deployed stack asks for updates".to_owned()),
+            None => Some("no deployed stack requests updates".to_owned()),
         },
         promoting,
     })

@@ -1,4 +1,5 @@
-//! Operators in tasks: commands, streams and files. Each use is logged with its operator, and passed on to the task's host.
+//! Operator access to tasks: commands, streams and files. Each use is logged with its operator, and proxied to the
+//! task's host.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -22,20 +23,20 @@ use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
 use super::{Context, Failure};
 
-/// A client that does not say what it wants in this time is let go.
+/// The timeout for the client's first frame.
 const BEGIN: Duration = Duration::from_secs(20);
-/// The time for a majority of the controllers to confirm where a task is. After it the last known state counts: operators
-/// reach tasks also without a majority.
+/// How long to wait for a quorum to confirm a task's location. After that the last known state is used, so operators
+/// can reach tasks without quorum.
 const MAJORITY: Duration = Duration::from_secs(2);
-/// No more characters of a command are logged.
+/// The maximum number of characters of a command that are logged.
 const LONGEST_COMMAND: usize = 4096;
 
-/// Refuses a host of an earlier release.
+/// Rejects a host on a release that does not support task access.
 pub(super) fn opens_tasks(node: &Node) -> Result<(), Failure> {
     if node.description.protocol >= OPENS_TASKS {
         return Ok(());
     }
-    let message = format!("{} has an earlier release, which lets nobody into its tasks", node.name);
+    let message = format!("{} runs an earlier release, which does not support access to its tasks", node.name);
     Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` there first"))
 }
 
@@ -49,7 +50,7 @@ impl Place {
     async fn find(context: &Context, id: TaskId) -> Result<Self, Failure> {
         let confirmed = tokio::time::timeout(MAJORITY, context.store.read_barrier()).await;
         if !matches!(confirmed, Ok(Ok(()))) {
-            tracing::info!("no majority confirms where the task is: the last known state counts");
+            tracing::info!("no quorum to confirm the task's location: using the last known state");
         }
         let state = context.store.state();
         let task =
@@ -81,7 +82,7 @@ pub(super) async fn converse<T>(
     Ok(until_end(response.0, &node.name))
 }
 
-/// The words of a command as they are logged.
+/// Formats a command for the log.
 pub(super) fn words(command: &[String]) -> String {
     let text = format!("{command:?}");
     match text.char_indices().nth(LONGEST_COMMAND) {
@@ -162,21 +163,21 @@ impl<T: DeserializeOwned> IncomingFrames<T> {
 
 /// A body whose first frame has been read.
 pub(super) struct Begun {
-    /// What the first frame has in it.
+    /// The payload of the first frame.
     content: Bytes,
-    /// What came with it.
+    /// The bytes already read after it.
     rest: Bytes,
     following: BodyDataStream,
 }
 
 impl Begun {
-    /// The whole body again.
+    /// Reassembles the whole body.
     fn body(self) -> reqwest::Body {
         let content = self.content.clone();
         self.with(content)
     }
 
-    /// The body with another first frame.
+    /// Reassembles the body with a different first frame.
     pub(super) fn with(self, content: Bytes) -> reqwest::Body {
         let first = [Frame::Begin(content).encode(), self.rest];
         reqwest::Body::wrap_stream(stream::iter(first.map(Ok)).chain(self.following))
@@ -192,21 +193,21 @@ async fn begin<T: DeserializeOwned>(body: RawBody) -> Result<(T, Begun), Failure
         loop {
             match frames.take().map_err(|error| refuse(error.to_string()))? {
                 Some(Frame::Begin(content)) => return Ok(content),
-                Some(_) => return Err(refuse("the first frame does not say what is wanted".to_owned())),
+                Some(_) => return Err(refuse("the first frame is not a request".to_owned())),
                 None => {}
             }
             let chunk = following.next().await.ok_or_else(|| refuse("the body has no first frame".to_owned()))?;
             frames.push(&chunk.map_err(|error| refuse(error.to_string()))?);
         }
     };
-    let late = |_elapsed| refuse(format!("the first frame did not come within {} s", BEGIN.as_secs()));
+    let late = |_elapsed| refuse(format!("the first frame did not arrive within {} s", BEGIN.as_secs()));
     let content = tokio::time::timeout(BEGIN, reading).await.map_err(late)??;
     let wanted =
         serde_json::from_slice(&content).map_err(|error| refuse(format!("the first frame is not valid: {error}")))?;
     Ok((wanted, Begun { content, rest: frames.into_rest(), following }))
 }
 
-/// The answer of a host. If it is a stream of frames, the client hears when the host is lost.
+/// Wraps a host's response so that the client of a frame stream is notified if the host is lost.
 fn until_end(answer: Response, node: &str) -> Response {
     if !answer.status().is_success() {
         return answer;
@@ -217,10 +218,10 @@ fn until_end(answer: Response, node: &str) -> Response {
     response
 }
 
-/// Why the connection to a host broke, if nothing more is known.
-const ENDED: &str = "it ended the connection";
+/// The default reason for a lost connection to a host.
+const ENDED: &str = "the host closed the connection";
 
-/// Pure. What the kernel or the protocol says, without the names of the layers above.
+/// Pure. The innermost OS or protocol error, without the wrapping layers.
 fn reason(error: &(dyn std::error::Error + 'static)) -> String {
     let mut innermost = error;
     while let Some(source) = innermost.source() {
@@ -232,7 +233,7 @@ fn reason(error: &(dyn std::error::Error + 'static)) -> String {
     }
 }
 
-/// The frames of a host as a whole. If they stop without a last one, that is added, with the reason.
+/// Forwards a host's complete frames. If they stop without a final frame, adds one with the reason.
 fn with_end<E: std::error::Error + 'static>(
     frames: impl Stream<Item = Result<Bytes, E>> + Send + Unpin + 'static,
     node: String,
@@ -266,7 +267,7 @@ fn with_end<E: std::error::Error + 'static>(
                 Some(Err(error)) => reason(&error),
                 None => ENDED.to_owned(),
             };
-            let error = ErrorBody::new(ErrorCode::Unavailable, format!("the connection to {node} broke: {reason}"));
+            let error = ErrorBody::new(ErrorCode::Unavailable, format!("the connection to {node} was lost: {reason}"));
             let end = Frame::end(&Ended { exit_code: None, error: Some(error) });
             return Some((Ok(end.encode()), (None, node)));
         }
@@ -287,7 +288,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stream_always_has_an_end() {
+    async fn a_stream_always_has_a_final_frame() {
         let output = Frame::Output(Bytes::from_static(b"out"));
         let end = Frame::end(&Ended { exit_code: Some(0), error: None });
         let (bytes, last) = (output.encode(), end.encode());
@@ -298,11 +299,11 @@ mod tests {
         let [first, Frame::End(told)] = &frames[..] else { panic!("{frames:?}") };
         let told: Ended = serde_json::from_slice(told).unwrap();
         assert_eq!((first, told.exit_code), (&output, None));
-        assert_eq!(told.error.unwrap().message, "the connection to node2 broke: timed out");
+        assert_eq!(told.error.unwrap().message, "the connection to node2 was lost: timed out");
     }
 
     #[test]
-    fn a_long_command_is_cut() {
+    fn a_long_command_is_truncated() {
         assert_eq!(words(&["sh".to_owned(), "a b".to_owned()]), r#"["sh", "a b"]"#);
         assert!(words(&["é".repeat(10_000)]).len() < 3 * LONGEST_COMMAND);
     }

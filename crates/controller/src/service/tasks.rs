@@ -19,7 +19,7 @@ pub async fn list(context: &Context, query: TaskQuery) -> Result<Vec<TaskView>, 
     let service: Option<ServiceKey> = match (&stack, query.service.as_deref()) {
         (_, None) => None,
         (None, Some(_)) => {
-            return Err(Failure::new(ErrorCode::BadRequest, "a service is named without its stack"));
+            return Err(Failure::new(ErrorCode::BadRequest, "filtering by service requires a stack"));
         }
         (Some(stack), Some(service)) => {
             let service = service

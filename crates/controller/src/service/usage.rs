@@ -1,4 +1,4 @@
-//! What the tasks of all nodes use.
+//! The resource usage of the tasks on all nodes.
 
 use std::time::Duration;
 
@@ -11,16 +11,16 @@ use stack_model::node::OPENS_TASKS;
 
 use super::{Context, Failure, hosts};
 
-/// A host that does not answer in this time is shown without its usage.
+/// A host that does not respond within this time is shown without its usage.
 const ASK: Duration = Duration::from_secs(3);
 
 pub async fn all(context: &Context) -> Result<Vec<NodeUsage>, Failure> {
     let state = context.read().await?;
-    // Without a majority the readiness of hosts is unknown: all are asked.
+    // Without quorum, readiness is unknown, so query all hosts.
     let is_old = context.store.reads_old();
     let answers = state.nodes.values().map(async |node| {
         let answer = if node.description.protocol < OPENS_TASKS {
-            Err("it has an earlier release".to_owned())
+            Err("it runs an earlier release".to_owned())
         } else if !is_old && node.readiness != Readiness::Ready {
             Err("it is down".to_owned())
         } else {

@@ -16,7 +16,7 @@ fn count(number: usize) -> u32 {
     u32::try_from(number).unwrap_or(u32::MAX)
 }
 
-/// Where the controllers listen, in the order of their ids.
+/// The controllers' addresses, ordered by node id.
 pub(crate) fn controller_addresses(state: &State) -> Vec<SocketAddr> {
     state.nodes.values().filter(|node| node.role == NodeRole::Controller).map(|node| node.address).collect()
 }
@@ -44,7 +44,7 @@ pub(super) fn controllers(state: &State, membership: &Membership, leader: Option
     state.controllers.iter().filter_map(view).collect()
 }
 
-/// By id, or by the start of it, or by name.
+/// Finds a node by id, id prefix or name.
 pub(super) fn find_node<'state>(state: &'state State, text: &str) -> Option<&'state Node> {
     if let Some(node) = state.nodes.values().find(|node| node.name == text) {
         return Some(node);
@@ -121,7 +121,7 @@ pub(super) fn service(state: &State, key: &ServiceKey, service: &Service) -> Ser
     }
 }
 
-/// The tasks of a job that have done their work.
+/// The number of a job's completed tasks.
 fn completed(service: &ServiceView) -> u32 {
     service.job.as_ref().map_or(0, |job| job.completed)
 }

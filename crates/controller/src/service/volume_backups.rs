@@ -1,4 +1,4 @@
-//! The backups of volumes in their directory or bucket. A host reaches the target; the key to decrypt stays with the client.
+//! Volume backups in their directory or bucket. A host accesses the target; the decryption key stays with the client.
 
 use std::time::Duration;
 
@@ -20,17 +20,17 @@ use super::nodes::find_node;
 use super::proxy::{self, Forwarded, Proxied};
 use super::{Context, Failure, admission, hosts};
 
-/// A host gives a bucket 10 s for a check.
+/// Longer than the host's own 10 s timeout for checking a bucket.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(15);
-/// With all retries of the host.
+/// Long enough for all of the host's retries.
 const LIST_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn no_schedule(name: &str) -> Failure {
     Failure::new(ErrorCode::NotFound, format!("no deployed stack backs up a volume `{name}`"))
-        .with_hint("add `x-stack-backup` to the volume, or name a directory or bucket with `--from`")
+        .with_hint("add `x-stack-backup` to the volume, or specify a directory or bucket with `--from`")
 }
 
-/// The host that reaches the target: that of the volume, and for a bucket any other one.
+/// A host that can access the target: the volume's host or, for a bucket, any other.
 fn host<'a>(context: &Context, state: &'a stack_planner::State, name: &str, spec: &BackupSpec) -> Option<&'a Node> {
     let homes = state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
     let own = (!spec.to.starts_with('/') || state.nodes.len() == 1).then(|| context.store.node());
@@ -43,12 +43,12 @@ async fn target(context: &Context, name: &str, node: Option<&str>) -> Result<(No
     let node = match node {
         Some(node) => find_node(&state, node)?,
         None => host(context, &state, name, spec).ok_or_else(|| {
-            let message = format!("the backups of `{name}` are in {} on its host, and none is up", spec.to);
-            Failure::new(ErrorCode::Conflict, message).with_hint("name a copy of that directory with `--from`")
+            let message = format!("the backups of `{name}` are in {} on its host, and no such host is up", spec.to);
+            Failure::new(ErrorCode::Conflict, message).with_hint("specify a copy of that directory with `--from`")
         })?,
     };
     if node.description.protocol < READS_BACKUPS {
-        let message = format!("{} has an earlier release, and cannot read backups", node.name);
+        let message = format!("{} runs an earlier release, and cannot read backups", node.name);
         return Err(Failure::new(ErrorCode::Conflict, message).with_hint("update `stackd` there, or use `--from`"));
     }
     let key = credentials(&state, &stack.spec, spec, &Contents::new());
@@ -83,7 +83,8 @@ pub async fn verify(context: &Context, request: Forwarded) -> Result<Proxied<Jso
     proxy::to_node(context, operations::HOST_BACKUP_VERIFY, &context.store.node().to_string(), request).await
 }
 
-/// Refuses a deploy with a new target that takes no backups. An unchanged one is not tried: its outage must not block a release.
+/// Rejects a deploy with a new backup target that is not writable. An unchanged target is not checked, so that its
+/// outage cannot block a release.
 pub(super) async fn check_targets(
     context: &Context,
     state: &stack_planner::State,

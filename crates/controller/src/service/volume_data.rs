@@ -21,16 +21,16 @@ use super::proxy::{self, Forwarded, Proxied};
 use super::volumes::{ask_host, holders, unknown, wait_for_ends};
 use super::{Context, Failure, admission, hosts};
 
-/// For the tasks that a restore stops.
+/// The timeout for stopping tasks before a restore.
 const STOP_TIMEOUT: Duration = Duration::from_secs(600);
 
 fn several(name: &str, nodes: &[&Node]) -> Failure {
     let nodes: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
     let message = format!("volume `{name}` has different data on {}", nodes.join(" and "));
-    Failure::new(ErrorCode::Conflict, message).with_hint("name one of them with `--node`")
+    Failure::new(ErrorCode::Conflict, message).with_hint("specify one of them with `--node`")
 }
 
-/// Pure. The nodes that the state has for a volume, and that are members.
+/// Pure. The member nodes recorded for a volume.
 fn homes<'a>(state: &'a stack_planner::State, name: &str) -> Vec<&'a Node> {
     let homes: BTreeSet<NodeId> = state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
     homes.iter().filter_map(|id| state.nodes.get(id)).collect()
@@ -48,7 +48,7 @@ pub async fn backup(
         None => homes(&state, &name),
     };
     if nodes.is_empty() {
-        // No task ever ran with it.
+        // No task has ever run with it, so ask the hosts.
         nodes = holders(context, &state, &name).await?;
     }
     let node = match nodes.as_slice() {
@@ -80,19 +80,19 @@ pub async fn restore(
     let required = MinProtocol { version: READS_BACKUPS, feature: "stopping services for a restore" };
     admission::require_on_controllers(&state, required)?;
     let context = context.clone();
-    // On a task of its own: the services must start again also if the client goes away.
+    // Spawn a task, so that the services are restarted even if the client disconnects.
     let restored = tokio::spawn(async move {
         let set_stopped = |stopped| Command::SetStopped { services: services.clone(), stopped };
         context.propose(set_stopped(true)).await?;
         let mut states = context.store.watch();
         let have_ended = states.wait_for(|state| volumes::tasks(state, &name).all(|task| !state.is_up(task.node)));
-        // A task that is left is named by the next check.
+        // The next check reports any task that is still running.
         let _ = tokio::time::timeout(STOP_TIMEOUT, have_ended).await;
         let restored = replace_data(&context, &name, node, upload).await;
         context.propose(set_stopped(false)).await.map_err(|Failure(error)| {
             let result =
                 restored.as_ref().map_or_else(|failure| failure.0.message.as_str(), |_| "the volume is restored");
-            Failure::new(ErrorCode::Unavailable, format!("{result}, and its services are still stopped: {error}"))
+            Failure::new(ErrorCode::Unavailable, format!("{result}, but its services are still stopped: {error}"))
                 .with_hint("`stack start` starts them")
         })?;
         Ok(RestoredVolumeView { restarted: services.into_iter().collect(), ..restored? })
@@ -112,7 +112,7 @@ fn restore_target<'a>(state: &'a stack_planner::State, name: &str, node: Option<
         (None, []) if state.nodes.len() == 1 => state.nodes.values().next().ok_or_else(|| unknown(name))?,
         (None, []) => {
             let message = format!("no host has volume `{name}`");
-            return Err(Failure::new(ErrorCode::Conflict, message).with_hint("name a host with `--node`"));
+            return Err(Failure::new(ErrorCode::Conflict, message).with_hint("specify a host with `--node`"));
         }
         (None, nodes) => return Err(several(name, nodes)),
     };
@@ -130,7 +130,7 @@ async fn replace_data(
 ) -> Result<RestoredVolumeView, Failure> {
     let before = context.store.state();
     wait_for_ends(context, name, |node| before.is_up(node)).await?;
-    // Its revision becomes the generation of the data, and must be above that of every task that had the volume.
+    // Its revision becomes the data's generation, which must exceed that of every task that used the volume.
     let state = context.store.state();
     let (node, homes) = (find_node(&state, &node.to_string())?, homes(&state, name));
     let settles = homes.iter().map(|node| node.id).ne([node.id]);
@@ -155,7 +155,7 @@ async fn replace_data(
     Ok(RestoredVolumeView { node: node.name.clone(), outdated: others.collect(), replaced, restarted: Vec::new() })
 }
 
-/// All that can fail is checked before tasks are stopped.
+/// Starts a move. Everything that can fail is checked before tasks are stopped.
 pub async fn begin_move(
     context: &Context,
     name: String,
@@ -199,7 +199,7 @@ async fn check_hosts(
     let [source] = homes.as_slice() else { return Ok(()) };
     for node in [*source, target] {
         if node.description.protocol < MOVES_VOLUMES {
-            return refused(format!("{} has an earlier release: update `stackd` there first", node.name));
+            return refused(format!("{} runs an earlier release: update `stackd` there first", node.name));
         }
     }
     if source.readiness != Readiness::Ready || target.readiness != Readiness::Ready {
@@ -212,7 +212,10 @@ async fn check_hosts(
     }
     let needs_it = |user: &&VolumeUserView| user.task.is_none() && user.needs_volume();
     if let Some(user) = volume.containers.iter().find(needs_it) {
-        return refused(format!("container {} on {} has it: remove that first", user.container, source.name));
+        return refused(format!(
+            "container {} on {} uses it: remove that container first",
+            user.container, source.name
+        ));
     }
     if target.description.protocol >= stack_model::node::SHIPS_FILES {
         // A task may have run there before its first write to a relative mount.
@@ -225,7 +228,7 @@ async fn check_hosts(
             "if you do not need its data (`stack volume inspect {name}`), `stack volume rm {name} --node {}` deletes it",
             target.name
         );
-        return refused(format!("{} has another volume of this name: {remedy}", target.name));
+        return refused(format!("{} has another volume with this name: {remedy}", target.name));
     }
     Ok(())
 }

@@ -21,14 +21,14 @@ use stack_planner::{Command, Rejected, standby};
 use super::nodes::find_node;
 use super::{Context, Failure, hosts};
 
-/// A host counts files for at most four seconds.
+/// A host spends at most four seconds measuring sizes.
 const ASK: Duration = Duration::from_secs(8);
-/// Tasks that end are waited for.
+/// How long to wait for tasks that are already stopping.
 const ENDING: Duration = Duration::from_secs(20);
-/// The removal of many files takes long.
+/// Removing many files takes a long time.
 const REMOVE: Duration = Duration::from_secs(10 * 60);
 
-/// The services whose only task must run on one host, by that host's name.
+/// The services whose only task is pinned to a host by this volume, by host name.
 fn bound_to(state: &stack_planner::State, name: &str) -> BTreeMap<String, Vec<ServiceKey>> {
     let mut bound_to: BTreeMap<String, Vec<ServiceKey>> = BTreeMap::new();
     for (key, service, slot) in services(state, name) {
@@ -40,7 +40,8 @@ fn bound_to(state: &stack_planner::State, name: &str) -> BTreeMap<String, Vec<Se
     bound_to
 }
 
-/// Refuses a deploy that switches `x-stack-per-replica` for a volume with data: the first replica would start with an empty one.
+/// Rejects a deploy that toggles `x-stack-per-replica` for a volume with data, because the first replica would start
+/// with an empty one.
 pub(super) fn keep_per_replica_data(state: &stack_planner::State, stack: &StackSpec) -> Result<(), Failure> {
     for (key, volume) in stack.volumes.iter().filter(|(_, volume)| !volume.start_empty) {
         let shared = stack.name.full_name(volume.name.as_ref(), key);
@@ -49,10 +50,12 @@ pub(super) fn keep_per_replica_data(state: &stack_planner::State, stack: &StackS
         let is_mounted = services(state, &old).any(|(service, ..)| service.stack == stack.name);
         if is_mounted && state.volumes.contains_key(&old) && !state.volumes.contains_key(&new) {
             let message = format!(
-                "with this change of `x-stack-per-replica`, volume `{key}` is {new} and empty: its data is in {old}"
+                "with this change to `x-stack-per-replica`, volume `{key}` would be {new}, which is empty: its \
+                 data is in {old}"
             );
             let hint = format!(
-                "stop the service, and copy the data: `stack volume backup {old} - | stack volume restore {new} - --node NODE`. Or give it up: `stack volume forget {old}`"
+                "stop the service and copy the data: `stack volume backup {old} - | stack volume restore {new} - \
+                 --node NODE`. Or discard it: `stack volume forget {old}`"
             );
             return Err(Failure::new(ErrorCode::Conflict, message).with_hint(hint));
         }
@@ -115,17 +118,17 @@ async fn ask_all<'a>(
     state: &'a stack_planner::State,
     name: Option<&str>,
 ) -> Vec<(&'a Node, Result<Vec<HostVolumeView>, Failure>)> {
-    // Without a majority the readiness of hosts is unknown: all are asked.
+    // Without quorum, readiness is unknown, so query all hosts.
     let is_up = |node: &&Node| context.store.reads_old() || node.readiness == Readiness::Ready;
     let questions =
         state.nodes.values().filter(is_up).map(|node| async move { (node, ask_host(context, node, name).await) });
     join_all(questions).await
 }
 
-/// Waits for the tasks that end already.
+/// Waits for the volume's tasks that are already stopping.
 ///
 /// # Errors
-/// A task goes on with the volume.
+/// Fails if a task is still using the volume.
 pub(super) async fn wait_for_ends(
     context: &Context,
     name: &str,
@@ -138,7 +141,7 @@ pub(super) async fn wait_for_ends(
     };
     let mut states = context.store.watch();
     let is_settled = |state: &std::sync::Arc<stack_planner::State>| using(state).is_none_or(|task| task.is_active());
-    // A task that ends for longer is named below.
+    // A task that takes longer to stop is reported below.
     let _ = tokio::time::timeout(ENDING, states.wait_for(is_settled)).await;
     match using(&context.store.state()) {
         Some(task) => Err(Rejected::VolumeInUse { volume: name.to_owned(), service: task.service }.into()),
@@ -251,7 +254,10 @@ pub async fn inspect(context: &Context, name: String) -> Result<VolumeDetail, Fa
 pub async fn unused(context: &Context) -> Result<Vec<UnusedVolumeView>, Failure> {
     let state = context.read().await?;
     if let Some(hosts) = stack_planner::reconciliation::awaited_hosts(&state) {
-        return Err(Failure::new(ErrorCode::Conflict, format!("services that need these volumes may run on {hosts}")));
+        return Err(Failure::new(
+            ErrorCode::Conflict,
+            format!("services that need these volumes may be running on {hosts}"),
+        ));
     }
     let mut unused = Vec::new();
     for (node, answer) in ask_all(context, &state, None).await {
@@ -284,13 +290,14 @@ pub async fn remove(
     let is_meant = |node: NodeId| only.is_none_or(|only| only.id == node);
     wait_for_ends(context, &name, is_meant).await?;
     if state.volumes.get(&name).is_some_and(|home| home.moving.is_some()) {
-        return Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` moves to another host now")));
+        return Err(Failure::new(ErrorCode::Conflict, format!("volume `{name}` is currently moving to another host")));
     }
     let homes: BTreeSet<NodeId> = state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
     let down = |node: &Node| {
         let message = format!("{} is down, and may have data of volume `{name}`", node.name);
         let hint = format!(
-            "start it, or remove the data of another host with `--node`; `stack volume forget {name}` gives up the data of a lost host"
+            "start it, or remove another host's data with `--node`; `stack volume forget {name}` discards the data \
+             of a lost host"
         );
         Failure::new(ErrorCode::Conflict, message).with_hint(hint)
     };
@@ -299,7 +306,7 @@ pub async fn remove(
     if let Some(node) = needed.into_iter().find(is_down) {
         return Err(down(node));
     }
-    // All are asked before anything is removed.
+    // Check all hosts before removing anything.
     let mut found = Vec::new();
     for (node, answer) in ask_all(context, &state, Some(&name)).await {
         if !is_meant(node.id) {
@@ -323,7 +330,7 @@ pub async fn remove(
         removed.map(|volume| RemovedVolumeView { node: node.name.clone(), freed_bytes: volume.size_bytes })
     });
     let removed = join_all(removals).await.into_iter().collect::<Result<Vec<_>, _>>()?;
-    // Nothing is left there: a task may start elsewhere.
+    // No data is left on these nodes, so a task may start elsewhere.
     for node in homes.iter().copied().filter(|node| is_meant(*node)) {
         let command = match state.controllers_know(MOVES_VOLUMES) {
             true => Command::ChangeVolume { name: name.clone(), change: VolumeChange::Remove { node } },

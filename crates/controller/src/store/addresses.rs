@@ -1,7 +1,7 @@
-//! Pure. Addresses of the other controllers.
+//! Pure. The addresses of the other controllers.
 //!
-//! The state has them. A controller that has just moved may not have reported its new address yet. Addresses from its Raft
-//! messages are tried if the stored one does not answer.
+//! They normally come from the state, but a controller that has just moved may not have reported its new address yet.
+//! The address from its Raft messages is tried if the stored one does not respond.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,17 +11,17 @@ use stack_model::NodeId;
 #[derive(Debug)]
 struct Said {
     address: SocketAddr,
-    /// What the state said then.
+    /// The address in the state at that time.
     instead_of: Option<SocketAddr>,
     is_used: bool,
 }
 
-/// What controllers said of themselves that the state did not say.
+/// Addresses that controllers announced and that differ from the state.
 #[derive(Debug, Default)]
 pub struct Addresses(BTreeMap<NodeId, Said>);
 
 impl Addresses {
-    /// A controller said where it is. `stated` is the state's word.
+    /// Records a controller's announced address. `stated` is its address in the state.
     pub fn heard(&mut self, node: NodeId, address: SocketAddr, stated: Option<SocketAddr>) {
         if stated == Some(address) {
             self.0.remove(&node);
@@ -30,14 +30,14 @@ impl Addresses {
         }
     }
 
-    /// Nobody has answered at an address for a while.
+    /// Records that an address has not responded for a while.
     pub fn silent(&mut self, node: NodeId, address: SocketAddr) {
         if let Some(said) = self.0.get_mut(&node) {
             said.is_used = said.address != address;
         }
     }
 
-    /// Where a controller is now, if that is known. `stated` is the state's word.
+    /// A controller's current address, if known. `stated` is its address in the state.
     #[must_use]
     pub fn of(&self, node: NodeId, stated: Option<SocketAddr>) -> Option<SocketAddr> {
         self.0.get(&node).filter(|said| said.is_used && said.instead_of == stated).map(|said| said.address).or(stated)
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_controller_is_found_where_it_answers() {
+    fn a_controller_is_found_at_the_address_that_responds() {
         let node = NodeId::from_bits(1);
         let [old, new, newest] = [1, 2, 3].map(|port| SocketAddr::from(([192, 0, 2, 1], port)));
         let mut addresses = Addresses::default();

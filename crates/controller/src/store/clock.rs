@@ -1,34 +1,34 @@
-//! Pure. The time of the cluster, for entries and plans.
+//! Pure. Cluster time, for entries and plans.
 //!
-//! It follows the median of the controllers' clocks, so one wrong clock has no effect. It never goes back or stops, so timeouts
-//! last about as long as they should.
+//! It follows the median of the controllers' clocks, so one wrong clock has no effect. It never goes backwards or
+//! stops, so timeouts last about as long as they should.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 use stack_model::{NodeId, Timestamp};
 
-/// Time that is ahead of the clocks runs slower by this part of itself until they have caught up.
+/// While cluster time is ahead of the clocks, it is slowed by one part in this many until they catch up.
 const SLOWER_BY: u32 = 8;
 
-/// The cluster's time, as one controller reads it. `elapsed` is this controller's monotonic clock everywhere.
+/// Cluster time as seen by one controller. In all methods, `elapsed` is this controller's monotonic clock.
 #[derive(Debug, Default)]
 pub struct ClusterClock {
-    /// What the clock of each other controller said when this one's monotonic clock began, in milliseconds since the Unix
-    /// epoch. A step of this host's own clock does not change it.
+    /// Each other controller's clock at the origin of this one's monotonic clock, in milliseconds since the Unix epoch.
+    /// Unaffected by steps of the local clock.
     others: BTreeMap<NodeId, i64>,
-    /// The last reading (since the Unix epoch), and when that was.
+    /// The last reading (since the Unix epoch), and when it was taken.
     last: Option<(Duration, Duration)>,
 }
 
 impl ClusterClock {
-    /// Another controller said what its clock says.
+    /// Records another controller's clock.
     pub fn heard(&mut self, node: NodeId, clock: Timestamp, elapsed: Duration) {
         self.others.insert(node, beginning(clock, elapsed));
     }
 
-    /// Reads the time. `own` is what this host's clock says, `state` is the time of the last entry. Only the clocks of those
-    /// that are still controllers count.
+    /// Reads cluster time. `own` is the local clock and `state` the time of the last entry. Only the clocks of current
+    /// controllers count.
     pub fn read(
         &mut self,
         elapsed: Duration,
@@ -58,7 +58,7 @@ fn beginning(clock: Timestamp, elapsed: Duration) -> i64 {
     i64::try_from(clock.0).unwrap_or(i64::MAX).saturating_sub_unsigned(milliseconds(elapsed))
 }
 
-/// By how much most clocks are ahead of the one that they are compared with, which decides between two.
+/// The median offset of the clocks from a reference clock, which breaks ties.
 #[must_use]
 pub fn usual(ahead: impl IntoIterator<Item = i64>) -> i64 {
     let mut ahead: Vec<i64> = ahead.into_iter().collect();
@@ -68,7 +68,7 @@ pub fn usual(ahead: impl IntoIterator<Item = i64>) -> i64 {
     median(ahead)
 }
 
-/// The one in the middle, the earlier one of two.
+/// The median; the lower one for an even count.
 #[must_use]
 pub fn median(clocks: impl IntoIterator<Item = i64>) -> i64 {
     let mut clocks: Vec<i64> = clocks.into_iter().collect();
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn time_that_is_an_hour_ahead_goes_on_and_is_caught_up() {
+    fn time_that_is_an_hour_ahead_keeps_advancing_until_the_clocks_catch_up() {
         let mut clock = ClusterClock::default();
         let state = Timestamp(NOON + HOUR);
         assert_eq!(clock.read(seconds(0), Timestamp(NOON), state, |_| true), state);
@@ -125,17 +125,17 @@ mod tests {
     }
 
     #[test]
-    fn after_a_night_without_entries_it_is_morning() {
+    fn time_catches_up_after_a_host_suspend() {
         let mut clock = ClusterClock::default();
         assert_eq!(clock.read(seconds(0), Timestamp(NOON), Timestamp(3), |_| true), Timestamp(NOON));
-        // The host slept: its monotonic clock did not go on.
+        // The host was suspended, so its monotonic clock did not advance.
         let morning = Timestamp(NOON + 20 * HOUR);
         assert_eq!(clock.read(seconds(1), morning, Timestamp(3), |_| true), morning);
     }
 
     proptest! {
         #[test]
-        fn it_never_goes_back_and_never_stands_still(
+        fn time_is_monotonic_and_keeps_advancing(
             reads in proptest::collection::vec((2u64..100_000, 0..4 * HOUR, 0..4 * HOUR, 0..4 * HOUR), 1..50),
         ) {
             let mut clock = ClusterClock::default();
@@ -147,7 +147,7 @@ mod tests {
                 let reading = clock.read(elapsed, Timestamp(own), Timestamp(state), |_| true);
                 prop_assert!(reading.0 >= state);
                 if let Some(before) = before {
-                    // A reading is cut to whole milliseconds.
+                    // A reading is truncated to whole milliseconds.
                     prop_assert!(reading.0 + 1 >= before.0 + span - span / 8, "{before:?} {reading:?} after {span}");
                 }
                 before = Some(reading);

@@ -1,24 +1,24 @@
-//! Pure. Adapts Raft's timeouts to the distance between controllers. The short timeouts of one region would replace every distant
-//! leader.
+//! Pure. Adapts Raft's timeouts to the latency between controllers. Timeouts tuned for one region would keep deposing a
+//! distant leader.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use stack_model::NodeId;
 
-/// With its usual patience Raft bears round trips of this time, with room for a busy host.
+/// The round-trip time that the default timeouts tolerate, with a margin for a busy host.
 const NEAR: Duration = Duration::from_millis(50);
-/// By so much its patience is multiplied, the least that is enough.
+/// The possible timeout multipliers. The smallest sufficient one is used.
 const FACTORS: [u32; 4] = [1, 2, 4, 8];
-/// The number of long round trips in a row that makes a host a distant one: it may be busy for a moment.
+/// The number of consecutive slow round trips after which a host counts as distant rather than briefly busy.
 const ENOUGH: usize = 4;
 
-/// The last round trips to the other controllers.
+/// The recent round-trip times to the other controllers.
 #[derive(Debug, Default)]
 pub struct Distances(BTreeMap<NodeId, VecDeque<Duration>>);
 
 impl Distances {
-    /// A controller answered after this time.
+    /// Records a round-trip time.
     pub fn measured(&mut self, node: NodeId, round_trip: Duration) {
         let last = self.0.entry(node).or_default();
         last.push_back(round_trip);
@@ -27,7 +27,7 @@ impl Distances {
         }
     }
 
-    /// By how much Raft's patience must be multiplied for the farthest controller, as far as that is known.
+    /// The timeout multiplier needed for the most distant controller measured so far.
     #[must_use]
     pub fn factor(&self) -> u32 {
         let settled = self.0.values().filter(|last| last.len() == ENOUGH);
@@ -37,7 +37,7 @@ impl Distances {
     }
 }
 
-/// The factor that was written down, if it is one.
+/// Parses a stored multiplier, if it is valid.
 #[must_use]
 pub fn known(text: &str) -> Option<u32> {
     text.trim().parse().ok().filter(|factor| FACTORS.contains(factor))
@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patience_grows_with_the_farthest_controller() {
+    fn timeouts_grow_with_the_most_distant_controller() {
         let mut distances = Distances::default();
         assert_eq!(distances.factor(), 1);
         for (node, milliseconds) in [(1, 90), (2, 170)] {
@@ -73,7 +73,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_on_the_disk_may_be_anything() {
+    fn an_invalid_stored_factor_is_ignored() {
         assert_eq!([known("4\n"), known("3"), known(""), known("0")], [Some(4), None, None, None]);
     }
 }

@@ -10,37 +10,37 @@ use tokio::sync::watch;
 
 use crate::raft::machine::{ApplyEntryError, Machine, WriteSnapshot};
 
-/// What is replicated.
+/// The payload of a log entry.
 #[derive(Debug, Serialize, Deserialize)]
 struct Proposal {
-    /// The cluster's, by the leader. An older version's leader leaves that of the controller that was asked.
+    /// Cluster time, set by the leader. An older leader keeps the time of the controller that received the request.
     time: Timestamp,
-    /// The user's request that caused it.
+    /// The user request that caused it.
     #[serde(default)]
     request: Option<RequestId>,
-    /// The same however often the command is proposed.
+    /// The deduplication id, which stays the same across retries.
     #[serde(default)]
     proposal: Option<ProposalId>,
-    /// For a deploy: the place of the stack's files. Not in the command, which older controllers read field by field.
+    /// For a deploy, the location of the stack's files. Not part of the command, because older controllers parse that
+    /// strictly.
     #[serde(default)]
     origin: Option<Origin>,
-    /// Who asked for it.
+    /// The requester.
     #[serde(default)]
     by: Option<String>,
     command: Command,
 }
 
-/// What goes along with a command.
+/// The metadata that accompanies a command.
 #[derive(Debug, Default)]
 pub(super) struct Cause<'a> {
-    /// The user's request.
     pub(super) request: Option<RequestId>,
     pub(super) proposal: Option<ProposalId>,
     pub(super) origin: Option<&'a Origin>,
     pub(super) by: Option<&'a str>,
 }
 
-/// Writes a command as it is replicated.
+/// Encodes a command for replication.
 pub(super) fn encode(time: Timestamp, cause: &Cause<'_>, command: &Command) -> Result<Bytes, serde_json::Error> {
     #[derive(Serialize)]
     struct Borrowed<'command> {
@@ -60,7 +60,8 @@ pub(super) fn encode(time: Timestamp, cause: &Cause<'_>, command: &Command) -> R
     serde_json::to_vec(&proposal).map(Bytes::from)
 }
 
-/// The same command with another time: [`encode`] writes that first, and the rest may be large.
+/// Replaces the time of an encoded command without reparsing it. [`encode`] writes the time first, and the rest may be
+/// large.
 pub(super) fn stamped(payload: Bytes, time: Timestamp) -> Bytes {
     const BEFORE: &[u8] = br#"{"time":"#;
     let Some(rest) = payload.strip_prefix(BEFORE) else { return payload };
@@ -69,12 +70,12 @@ pub(super) fn stamped(payload: Bytes, time: Timestamp) -> Bytes {
     [BEFORE, time.0.to_string().as_bytes(), rest].concat().into()
 }
 
-/// Reads what the machine answered.
+/// Decodes the state machine's result.
 pub(super) fn decode_outcome(bytes: &[u8]) -> Result<Result<Applied, Rejected>, serde_json::Error> {
     serde_json::from_slice(bytes)
 }
 
-/// The state, and those who watch it.
+/// The state and its watchers.
 pub(super) struct StateMachine {
     state: State,
     published: watch::Sender<Arc<State>>,
@@ -124,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_gets_the_leaders_time_and_stays_what_it_is() {
+    fn stamping_changes_only_the_time_of_a_command() {
         let command = Command::RemoveNetwork { name: "{\"time\":5".to_owned() };
         let cause = Cause { request: "abc".parse().ok(), proposal: Some(ProposalId::from_bits(7)), ..Cause::default() };
         let payload = encode(Timestamp(1), &cause, &command).unwrap();

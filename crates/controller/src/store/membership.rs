@@ -1,52 +1,52 @@
-//! Pure. Selects the voting controllers, and the next step towards that.
+//! Pure. Selects the voting controllers, and the next step towards that set.
 //!
-//! The number of votes is odd, up to five: an even number would tolerate no more failures. Other controllers receive the state,
-//! and get a vote when the number becomes odd with it or a voter is down. Unreachable controllers get no vote.
+//! The number of voters is odd and at most five, since an even number would tolerate no more failures. Other
+//! controllers are learners, and become voters when that makes the number odd or a voter is down. Unreachable
+//! controllers are never promoted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::raft::types::{Member, RaftId};
 
-/// More votes make every write slower and no cluster safer.
+/// More voters would slow down every write without making a cluster safer.
 const MOST_VOTERS: usize = 5;
 
-/// How things stand.
+/// The current Raft membership and its status.
 #[derive(Debug, Clone, Default)]
 pub struct Membership {
-    /// Everybody in Raft's configuration.
+    /// All members of Raft's configuration.
     pub members: BTreeMap<RaftId, Member>,
-    /// Those who have a vote, or will have once the change that is under way is finished.
+    /// The voters, or the future voters if a change is in progress.
     pub voters: BTreeSet<RaftId>,
-    /// A change of the voters is half done (Raft's joint configuration): until it is finished, every decision needs a
-    /// majority of the voters before as well as of those after.
+    /// A voter change is in progress (joint consensus), so every decision needs a quorum of both the old and the new
+    /// voters.
     pub unfinished: bool,
-    /// Those whose log is nearly as long as the leader's.
+    /// The members whose log is nearly as long as the leader's.
     pub caught_up: BTreeSet<RaftId>,
-    /// Those that answered the leader lately.
+    /// The members that recently responded to the leader.
     pub heard: BTreeSet<RaftId>,
-    /// The leader.
     pub leader: RaftId,
 }
 
-/// What to do next. One at a time.
+/// One membership change. They are made one at a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Step {
-    /// A controller that joined begins to receive the log.
+    /// Start replicating the log to a new controller.
     AddLearner(RaftId, Member),
-    /// A controller moved to another address.
+    /// Update a controller's address.
     Move(RaftId, Member),
-    /// Exactly these have a vote.
+    /// Set the voters to exactly these members.
     SetVoters(BTreeSet<RaftId>),
-    /// They left the cluster.
+    /// Remove members that left the cluster.
     Remove(BTreeSet<RaftId>),
 }
 
-/// The next step from how things stand to what the state says the controllers are. `ready` are those whose
-/// agents are heard.
+/// The next step from the current membership towards the controllers in the state. `ready` lists those whose agents
+/// send heartbeats.
 #[must_use]
 pub fn next_step(now: &Membership, wanted: &BTreeMap<RaftId, Member>, ready: &BTreeSet<RaftId>) -> Option<Step> {
     if now.unfinished {
-        // Whoever began it may have ended in between.
+        // The leader that started the change may have died before finishing it.
         return Some(Step::SetVoters(now.voters.clone()));
     }
     if wanted.is_empty() {
@@ -71,16 +71,17 @@ fn voters(now: &Membership, wanted: &BTreeMap<RaftId, Member>, ready: &BTreeSet<
     let is_up = |id: &RaftId| *id == now.leader || now.heard.contains(id);
     let can_vote = |id: &&RaftId| now.voters.contains(id) || (now.caught_up.contains(id) && is_up(id));
     let mut candidates: Vec<RaftId> = wanted.keys().filter(can_vote).copied().collect();
-    // A vote is not taken away for a moment's silence: neither the controller nor the agent of that host is heard.
+    // A voter counts as down only if both its controller and its agent are silent, so a brief pause does not cost its
+    // vote.
     let is_down = |id: &RaftId| !is_up(id) && !ready.contains(id);
     candidates.sort_by_key(|id| (*id != now.leader, is_down(id), !now.voters.contains(id), *id));
     let most = candidates.len().min(MOST_VOTERS);
     let odd = if most.is_multiple_of(2) { most.saturating_sub(1) } else { most };
-    // In this order votes are not moved between controllers that all work: who has one keeps it.
+    // This order keeps existing voters, so votes do not move between healthy controllers.
     candidates.into_iter().take(odd).collect()
 }
 
-/// Whether the cluster can still decide after this controller has left. `ready` are those that are heard.
+/// Whether the cluster keeps quorum after this controller is removed. `ready` lists the reachable ones.
 #[must_use]
 pub fn survives_removal(now: &Membership, removed: RaftId, ready: &BTreeSet<RaftId>) -> bool {
     let rest: Vec<&RaftId> = now.voters.iter().filter(|id| **id != removed).collect();
@@ -88,7 +89,7 @@ pub fn survives_removal(now: &Membership, removed: RaftId, ready: &BTreeSet<Raft
     if !now.voters.contains(&removed) {
         return true;
     }
-    // The change itself needs the old majority, and everything afterwards the new one.
+    // The change itself needs the old quorum, and everything afterwards the new one.
     let removed_is_able = ready.contains(&removed) || removed == now.leader;
     !rest.is_empty() && able * 2 > rest.len() && (able + usize::from(removed_is_able)) * 2 > now.voters.len()
 }
@@ -104,7 +105,7 @@ mod tests {
         Member { node: NodeId::from_bits(u128::from(id)), ..Member::default() }
     }
 
-    /// Takes steps until there is none; answers all of them.
+    /// Applies steps until none is left, and returns them all.
     fn settle(now: &mut Membership, wanted: &BTreeMap<RaftId, Member>) -> Vec<Step> {
         let mut steps = Vec::new();
         let ready = wanted.keys().copied().collect();
@@ -145,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn the_second_waits_for_the_third() {
+    fn the_second_controller_votes_only_once_a_third_joins() {
         let mut now = single(1);
         settle(&mut now, &[1, 2].map(|id| (id, member(id))).into());
         assert_eq!(now.voters, BTreeSet::from([1]));
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn a_change_that_its_leader_did_not_finish_is_finished_first() {
+    fn an_unfinished_change_is_completed_first() {
         let mut now = single(1);
         let wanted = [1, 2, 3].map(|id| (id, member(id))).into();
         settle(&mut now, &wanted);
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_controller_that_is_not_heard_gets_no_vote() {
+    fn an_unreachable_controller_gets_no_vote() {
         let mut now = single(1);
         settle(&mut now, &[1, 2].map(|id| (id, member(id))).into());
         now.heard.remove(&2);
@@ -185,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_vote_goes_from_a_controller_that_is_down_to_one_that_is_heard() {
+    fn a_vote_moves_from_a_down_controller_to_a_reachable_one() {
         let mut now = single(1);
         let wanted: BTreeMap<RaftId, Member> = [1, 2, 3, 4].map(|id| (id, member(id))).into();
         settle(&mut now, &wanted);
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn a_removal_that_would_break_the_majority_is_seen() {
+    fn a_removal_that_would_lose_quorum_is_detected() {
         let mut now = single(1);
         settle(&mut now, &[1, 2, 3].map(|id| (id, member(id))).into());
         assert!(survives_removal(&now, 3, &BTreeSet::from([1, 2])));
@@ -211,7 +212,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_change_settles_on_an_odd_number_of_wanted_voters(
+        fn every_change_settles_on_an_odd_number_of_desired_voters(
             rounds in proptest::collection::vec(proptest::collection::btree_set(1u64..9, 1..8), 1..6),
         ) {
             let mut now = single(1);

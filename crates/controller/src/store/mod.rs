@@ -1,4 +1,4 @@
-//! The replicated state: proposals, consistent reads, changes of the controllers.
+//! The replicated state: proposals, linearizable reads, and membership changes.
 
 pub mod addresses;
 pub mod clock;
@@ -44,138 +44,124 @@ use crate::raft::types::{Member, Payload, RaftId, Types};
 use crate::raft::{self, Raft};
 use crate::tuning::Tuning;
 
-/// Where a follower passes proposals on to; controllers only.
+/// The route to which a follower forwards proposals; controllers only.
 pub const PROPOSE: &str = "/internal/propose";
-/// Where a follower asks how far it must have applied for a read to be current; controllers only.
+/// The route at which a follower requests the read index; controllers only.
 pub const READ_INDEX: &str = "/internal/read-index";
-/// Larger commands are refused: every controller holds and sends them whole.
+/// The maximum size of a command, because every controller stores and sends it whole.
 pub const MAX_COMMAND: usize = 8 * 1024 * 1024;
-/// A learner may get a vote when it lacks at most so many entries.
+/// A learner may become a voter when it is at most this many entries behind.
 const CAUGHT_UP: u64 = 200;
 
-/// The leader has this long to say how far a read must be; then it is asked again, or another one is.
+/// The timeout for a read index request. It is then retried, possibly with another leader.
 const ASK: Duration = Duration::from_secs(1);
 
-/// Controllers greet each other this often.
+/// The interval between greetings.
 const GREET_EVERY: Duration = Duration::from_secs(2);
-/// Controllers that are nearer than they were for so long are taken to stay so.
+/// How long latency must stay lower before the timeout multiplier is reduced.
 const NEARER_FOR: Duration = Duration::from_secs(600);
-/// Where it is kept how much longer Raft waits.
+/// The file that stores the timeout multiplier.
 const DISTANCE_FILE: &str = "distance";
 
-/// A leader that was deposed has this long to answer a proposal that it took before.
+/// How long a deposed leader has to respond to a proposal that it accepted earlier.
 const LAST_WORDS: Duration = Duration::from_millis(500);
 
-/// Who ends while a change of the voters is half done waits so long for its end.
+/// How long a shutdown waits for a voter change in progress to finish.
 const FINISH_CHANGE: Duration = Duration::from_secs(10);
 
 /// Why the store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenStoreError {
-    /// The log.
     #[error("cannot open the raft log in {}", directory.display())]
     Log {
-        /// Its directory.
         directory: PathBuf,
-        /// The cause.
         #[source]
         source: OpenLogError,
     },
-    /// The snapshots.
-    #[error("cannot take up the last snapshot")]
+    #[error("cannot load the last snapshot")]
     Machine(#[from] OpenMachineError),
-    /// The intervals do not fit together.
-    #[error("the intervals do not fit together")]
+    #[error("the configured intervals are inconsistent")]
     Config(#[from] openraft::ConfigError),
-    /// Raft does not start with what is on the disk.
-    #[error("raft does not start")]
+    /// Raft failed to start from the stored state.
+    #[error("raft failed to start")]
     Raft(#[source] Box<Fatal<Types>>),
 }
 
-/// Why a command was not carried out, or is not known to have been.
+/// Why a command was not applied, or is not known to have been.
 #[derive(Debug, thiserror::Error)]
 pub enum ProposeError {
-    /// It was carried out and refused.
+    /// The state machine rejected the command.
     #[error(transparent)]
     Rejected(#[from] Rejected),
-    /// Nobody leads, or the leader cannot be reached. The command was not carried out.
-    #[error("the controllers have no leader now: fewer than a majority of them can reach each other")]
+    /// There is no reachable leader. The command was not applied.
+    #[error("the controllers have no leader now: there is no quorum")]
     NoLeader,
-    /// The answer got lost: the command may or may not have been carried out.
-    #[error("the leader was lost before it answered: the command may or may not have been carried out")]
+    /// The response was lost, so the command may or may not have been applied.
+    #[error("the leader was lost before it responded: the command may or may not have been applied")]
     Unknown,
     /// A controller could not read it.
     #[error("controller {name} runs an earlier release, which does not support {feature}")]
     OutdatedController { name: String, feature: &'static str },
     /// Too large to be replicated.
-    #[error("the command has {size} bytes; at most {MAX_COMMAND} are taken")]
+    #[error("the command is {size} bytes; the limit is {MAX_COMMAND}")]
     TooLarge {
         /// In bytes.
         size: usize,
     },
-    /// It cannot be written, or its answer cannot be read.
-    #[error("the command or its answer is not valid")]
+    /// The command cannot be encoded, or its result cannot be decoded.
+    #[error("the command or its result is not valid")]
     Encoding(#[from] serde_json::Error),
-    /// This controller has stopped. The command was not carried out.
+    /// This controller has stopped. The command was not applied.
     #[error("this controller has stopped: {reason}")]
-    Stopped {
-        /// The reason, for people.
-        reason: String,
-    },
+    Stopped { reason: String },
 }
 
-/// Why a read would not be current.
+/// Why a linearizable read failed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ReadError {
-    /// Nobody leads, or the leader cannot be reached.
-    #[error("the controllers have no leader now: fewer than a majority of them can reach each other")]
+    /// There is no reachable leader.
+    #[error("the controllers have no leader now: there is no quorum")]
     NoLeader,
-    /// This controller does not get what it lacks in time.
+    /// This controller did not catch up in time.
     #[error("this controller lags behind the leader")]
     Lags,
     /// This controller has stopped.
     #[error("this controller has stopped: {reason}")]
-    Stopped {
-        /// The reason, for people.
-        reason: String,
-    },
+    Stopped { reason: String },
 }
 
-/// What a leader answers to a proposal that was passed on.
+/// The leader's response to a forwarded proposal.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Forwarded {
-    /// It was carried out; the machine's answer.
+    /// The command was applied, with this result.
     Outcome(Result<Applied, Rejected>),
-    /// Ask somebody else; nothing was done.
+    /// Nothing was done; retry with another controller.
     NotLeader,
-    /// The answer is not known.
+    /// The outcome is unknown.
     Unknown,
 }
 
-/// What a leader answers to a follower that wants to read.
+/// The leader's response to a read index request.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum ReadIndex {
-    /// Reads are current once this entry is applied.
+    /// Reads are linearizable once this entry is applied.
     Index(u64),
-    /// Ask somebody else.
+    /// Retry with another controller.
     NotLeader,
 }
 
-/// Who this controller is, and where it keeps things.
+/// This controller's identity and storage location.
 pub struct StoreConfig {
-    /// The controller's own.
+    /// This controller's Raft directory.
     pub directory: PathBuf,
-    /// To Raft.
     pub raft_id: RaftId,
-    /// To the cluster.
     pub node: NodeId,
-    /// Where the other controllers reach it now, if that is known.
+    /// Its current advertised address, if known.
     pub address: Option<SocketAddr>,
     /// This host's clock.
     pub clock: Clock,
-    /// The numbers.
     pub tuning: Tuning,
 }
 
@@ -186,7 +172,7 @@ struct Inner {
     state: watch::Receiver<Arc<State>>,
     mesh: Mesh,
     neighbours: Arc<Neighbours>,
-    /// By how much Raft's patience is multiplied, and by how much it would have to be.
+    /// The timeout multiplier in use, and the one that the measured latency requires.
     factor: u32,
     factor_needed: watch::Receiver<u32>,
     raft_id: RaftId,
@@ -198,7 +184,7 @@ struct Inner {
 #[derive(Clone)]
 pub struct Store {
     inner: Arc<Inner>,
-    /// Reads are of what this controller has.
+    /// Allow stale reads from the local state.
     reads_old: bool,
 }
 
@@ -229,7 +215,7 @@ fn raft_config(tuning: &Tuning) -> Result<Config, openraft::ConfigError> {
     .validate()
 }
 
-/// Cuts a log that has few entries and many bytes, until Raft ends: Raft itself counts entries alone.
+/// Compacts the log when it grows too large, until Raft stops. Raft itself only counts entries, not bytes.
 async fn keep_log_small(raft: Raft, log: LogStore, most_bytes: u64, look: Duration) {
     let mut interval = tokio::time::interval(look);
     interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -243,7 +229,7 @@ async fn keep_log_small(raft: Raft, log: LogStore, most_bytes: u64, look: Durati
             Ok(size) if size <= most_bytes => continue,
             Ok(_large) => {}
             Err(error) => {
-                tracing::warn!(%error, "the size of the raft log is not known");
+                tracing::warn!(%error, "could not determine the size of the raft log");
                 continue;
             }
         }
@@ -254,7 +240,7 @@ async fn keep_log_small(raft: Raft, log: LogStore, most_bytes: u64, look: Durati
                 raft.trigger().purge_log(snapshot).await?;
             }
             if applied > snapshot {
-                tracing::debug!(?applied, "the raft log is large: making a snapshot");
+                tracing::debug!(?applied, "the raft log is large: taking a snapshot");
                 raft.trigger().snapshot().await?;
             }
             Ok::<_, Fatal<Types>>(())
@@ -282,7 +268,8 @@ async fn rest_while_alone(raft: Raft) {
     }
 }
 
-/// Measures how far the other controllers are, until Raft ends, and writes down what that means for the next start.
+/// Measures the latency to the other controllers until Raft stops, and saves the resulting multiplier for the next
+/// start.
 async fn watch_distances(
     raft: Raft,
     network: Network,
@@ -322,7 +309,7 @@ async fn watch_distances(
             let text = now_needed.to_string();
             match tokio::fs::write(&path, text).await {
                 Ok(()) => written = now_needed,
-                Err(error) => tracing::warn!(%error, "how far the controllers are apart is not written down"),
+                Err(error) => tracing::warn!(%error, "could not save the timeout multiplier"),
             }
         }
         if now_needed > factor && written >= now_needed {
@@ -332,10 +319,7 @@ async fn watch_distances(
 }
 
 impl Store {
-    /// Opens what is on the disk and takes part in Raft from then on. The routes of [`Store::raft_router`] must be served.
-    ///
-    /// # Errors
-    /// See [`OpenStoreError`].
+    /// Opens the stored state and starts Raft. The caller must serve the routes of [`Store::raft_router`].
     pub async fn open(config: StoreConfig, mesh: Mesh) -> Result<Self, OpenStoreError> {
         let StoreConfig { directory, raft_id, node, address, clock, tuning } = config;
         let (machine, state) = StateMachine::new();
@@ -369,30 +353,31 @@ impl Store {
         Ok(Self { inner: Arc::new(inner), reads_old: false })
     }
 
-    /// Makes this controller the first and only one of a new cluster.
+    /// Initializes a new cluster with this controller as its only member.
     ///
     /// # Errors
-    /// When there is a cluster on the disk already.
+    /// Fails if the store is already initialized.
     pub async fn initialize(&self, member: Member) -> Result<(), ProposeError> {
         let members = BTreeMap::from([(self.inner.raft_id, member)]);
         self.inner.raft.initialize(members).await.map_err(|error| ProposeError::Stopped { reason: error.to_string() })
     }
 
-    /// Stops taking part, and lets go of the disk.
+    /// Stops Raft and releases the disk.
     pub async fn shutdown(&self) {
         if let Err(error) = self.inner.raft.shutdown().await {
-            tracing::error!(%error, "raft did not end well");
+            tracing::error!(%error, "raft did not shut down cleanly");
         }
         self.inner.log.close().await;
     }
 
-    /// Tells when the disk failed: the store must be shut down then.
+    /// Watches for a disk failure, after which the store must be shut down.
     #[must_use]
     pub fn failed(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.inner.log.failed()
     }
 
-    /// Returns when the other controllers are farther away than this one is patient: started anew it bears that.
+    /// Returns once the latency to the other controllers exceeds what the current timeouts tolerate. A restart applies
+    /// longer ones.
     pub async fn is_too_hasty(&self) {
         let factor = self.inner.factor;
         if self.inner.factor_needed.clone().wait_for(|needed| *needed > factor).await.is_err() {
@@ -400,12 +385,12 @@ impl Store {
         }
     }
 
-    /// Returns when the controllers have gone on without this one, with the reason. Its state is not that of the cluster any more.
+    /// Returns the reason once the cluster has continued without this controller. Its state is then obsolete.
     pub async fn left_behind(&self) -> Arc<str> {
         self.inner.neighbours.are_gone().await
     }
 
-    /// Returns when Raft cannot go on, other than because it was told to stop.
+    /// Returns when Raft fails for any reason other than a shutdown.
     pub async fn raft_failed(&self) -> Arc<str> {
         let mut metrics = self.inner.raft.metrics();
         let is_broken = |metrics: &openraft::RaftMetrics<Types>| {
@@ -417,20 +402,20 @@ impl Store {
         }
     }
 
-    /// The routes that the other controllers' Raft calls.
+    /// The routes for Raft requests from other controllers.
     pub fn raft_router(&self) -> axum::Router {
         let neighbours = Arc::clone(&self.inner.neighbours);
         raft::server::router(self.inner.raft.clone(), self.inner.snapshots.clone())
             .layer(axum::middleware::from_fn_with_state(neighbours, neighbours::greet))
     }
 
-    /// The state as this controller knows it now. For a read that must be current call [`Store::read_barrier`] before.
+    /// This controller's current copy of the state. For a linearizable read, call [`Store::read_barrier`] first.
     #[must_use]
     pub fn state(&self) -> Arc<State> {
         Arc::clone(&self.inner.state.borrow())
     }
 
-    /// Tells of every change of the state.
+    /// Subscribes to state changes.
     #[must_use]
     pub fn watch(&self) -> watch::Receiver<Arc<State>> {
         self.inner.state.clone()
@@ -442,31 +427,30 @@ impl Store {
         self.inner.node
     }
 
-    /// This controller to Raft.
     #[must_use]
     pub fn raft_id(&self) -> RaftId {
         self.inner.raft_id
     }
 
-    /// The way to the other hosts.
+    /// The client for calls to other hosts.
     #[must_use]
     pub fn mesh(&self) -> &Mesh {
         &self.inner.mesh
     }
 
-    /// What Raft says of itself.
     #[must_use]
     pub fn raft_metrics(&self) -> openraft::RaftMetrics<Types> {
         self.inner.raft.metrics().borrow_watched().clone()
     }
 
-    /// Whether this controller leads, as far as it knows.
+    /// Whether this controller believes that it is the leader.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.inner.raft.metrics().borrow_watched().state == ServerState::Leader
     }
 
-    /// Whether this controller knows what is decided: it leads and heard a majority lately, or it heard who leads.
+    /// Whether this controller is in contact with a quorum: it is the leader and recently reached one, or it recently
+    /// heard from the leader.
     #[must_use]
     pub fn is_in_touch(&self) -> bool {
         let lately = self.inner.tuning.election_min + self.inner.tuning.election_max;
@@ -480,7 +464,7 @@ impl Store {
             || metrics.last_quorum_acked.is_some_and(|acked| acked.elapsed() < lately)
     }
 
-    /// The leader, if this controller knows of one, and where it is now.
+    /// The leader and its current address, if known.
     #[must_use]
     pub fn leader(&self) -> Option<Member> {
         let receiver = self.inner.raft.metrics();
@@ -492,20 +476,20 @@ impl Store {
         Some(Member { address: self.inner.neighbours.address_of(&member), ..member })
     }
 
-    /// The cluster's time, which entries carry and plans are made by. No clock of one controller moves it.
+    /// Cluster time, used for entries and plans. No single controller's clock can move it.
     #[must_use]
     pub fn time(&self) -> Timestamp {
         self.inner.neighbours.time()
     }
 
-    /// Follows whether this controller leads.
+    /// Waits until this controller's leadership differs from `leads`.
     pub async fn leadership_change(&self, leads: bool) -> Result<(), ReadError> {
         let mut metrics = self.inner.raft.metrics();
         metrics
             .wait_until(|metrics| (metrics.state == ServerState::Leader) != leads || metrics.running_state.is_err())
             .await
             .map(|_metrics| ())
-            .map_err(|_ended| ReadError::Stopped { reason: "raft has ended".to_owned() })?;
+            .map_err(|_ended| ReadError::Stopped { reason: "raft has stopped".to_owned() })?;
         match &self.inner.raft.metrics().borrow_watched().running_state {
             Ok(()) => Ok(()),
             Err(fatal) => Err(ReadError::Stopped { reason: fatal.to_string() }),
@@ -537,7 +521,7 @@ impl Store {
         origin: Option<&Origin>,
     ) -> Result<Applied, ProposeError> {
         self.check(command)?;
-        // What the cluster decides by itself is checked against the state anyway; a user's command must not be done twice.
+        // Only user commands need deduplication; the cluster's own decisions are revalidated against the state anyway.
         let request = request_id.parse().ok();
         let proposal = request.is_some().then(|| ProposalId::from_bits(rand::random()));
         let payload = machine::encode(self.time(), &Cause { request, proposal, origin, by }, command)?;
@@ -545,7 +529,7 @@ impl Store {
             return Err(ProposeError::TooLarge { size: payload.len() });
         }
         let deadline = Instant::now() + self.inner.tuning.patience;
-        // Once an answer was lost, the command may be in the log whatever follows.
+        // Once a response is lost, the command may be in the log regardless of later attempts.
         let mut is_uncertain = false;
         loop {
             let leader = self.leader();
@@ -559,7 +543,8 @@ impl Store {
                 Forwarded::Outcome(outcome) => {
                     let applied = outcome?;
                     if remote.is_some() {
-                        // Whoever proposed here reads here next. A controller that lags too much is not waited for.
+                        // Wait for the local apply so that the proposer can read its own write, but only until the
+                        // deadline.
                         let _ = self.applied(applied.revision, deadline).await;
                     }
                     return Ok(applied);
@@ -573,14 +558,14 @@ impl Store {
         }
     }
 
-    /// Whether a command that may be in the log can be proposed again with the same id: every controller must know it
-    /// again by that. Those of older versions do not.
+    /// Whether a command that may already be in the log can be retried with the same id. Every controller must
+    /// deduplicate by that id, which older versions do not.
     fn can_repeat(&self) -> bool {
         let state = self.state();
         state.controllers.keys().all(|node| *node == self.inner.node || self.inner.neighbours.has_greeted(*node))
     }
 
-    /// Waits a moment for the leader to be another one.
+    /// Waits briefly for a leader change.
     async fn await_leader(&self, deadline: Instant) -> Result<(), ProposeError> {
         if Instant::now() >= deadline {
             return Err(ProposeError::NoLeader);
@@ -591,7 +576,7 @@ impl Store {
             let leader = metrics.current_leader.and_then(|leader| metrics.membership_config.get_node(&leader));
             metrics.running_state.is_err() || leader.is_some_and(|leader| Some(leader.node) != before)
         });
-        // The same leader may answer a moment later, too.
+        // Also retry after the timeout, because the same leader may respond again.
         let _ = tokio::time::timeout(Duration::from_millis(50), changed).await;
         if let Err(fatal) = &self.inner.raft.metrics().borrow_watched().running_state {
             return Err(ProposeError::Stopped { reason: fatal.to_string() });
@@ -612,7 +597,7 @@ impl Store {
         let call = self.inner.mesh.post(target, PROPOSE, headers, payload.into(), timeout);
         let deposed = async {
             self.deposed(leader).await;
-            // What it decided before may still come back.
+            // The deposed leader may still return a result for this proposal.
             tokio::time::sleep(LAST_WORDS).await;
         };
         let answer = tokio::select! {
@@ -623,17 +608,17 @@ impl Store {
         match answer {
             Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
             Err(error) if was_not_taken(&error) => {
-                tracing::debug!(%error, "the leader does not take a proposal");
+                tracing::debug!(%error, "the leader did not accept a proposal");
                 Ok(Forwarded::NotLeader)
             }
             Err(error) => {
-                tracing::debug!(%error, "the leader was lost with a proposal");
+                tracing::debug!(%error, "the leader was lost with a proposal in flight");
                 Ok(Forwarded::Unknown)
             }
         }
     }
 
-    /// Carries out what was passed on to this controller, if it leads. The time is the leader's word alone.
+    /// Proposes a forwarded command if this controller is the leader. Only the leader sets the entry's time.
     pub(crate) async fn propose_here(&self, payload: Bytes) -> Result<Forwarded, ProposeError> {
         if self.inner.raft.metrics().borrow_watched().running_state.is_err() {
             return Ok(Forwarded::NotLeader);
@@ -650,30 +635,28 @@ impl Store {
                 | ClientWriteError::ChangeMembershipError(_)
                 | ClientWriteError::PreconditionFailed(_),
             )) => Ok(Forwarded::NotLeader),
-            // It may have reached the others before this controller stopped.
+            // The entry may have been replicated before this controller stopped.
             Err(RaftError::Fatal(fatal)) => {
-                tracing::debug!(%fatal, "this controller stopped with a proposal");
+                tracing::debug!(%fatal, "this controller stopped with a proposal in flight");
                 Ok(Forwarded::Unknown)
             }
         }
     }
 
-    /// The same store, for whoever will do with what this controller has: no read waits for the others.
+    /// A clone that allows stale reads, which do not wait for other controllers.
     #[must_use]
     pub fn with_old_reads(&self) -> Self {
         Self { reads_old: true, ..self.clone() }
     }
 
-    /// Whether reads may be old.
+    /// Whether reads may be stale.
     #[must_use]
     pub const fn reads_old(&self) -> bool {
         self.reads_old
     }
 
-    /// Returns when what this controller reads next is at least as new as everything that was acknowledged before.
-    ///
-    /// # Errors
-    /// See [`ReadError`].
+    /// Waits until this controller's state includes every write acknowledged before the call, making the next read
+    /// linearizable.
     pub async fn read_barrier(&self) -> Result<(), ReadError> {
         if self.reads_old {
             return Ok(());
@@ -695,7 +678,7 @@ impl Store {
         }
     }
 
-    /// Returns when this controller knows of another leader.
+    /// Returns once this controller learns of a different leader.
     async fn deposed(&self, leader: &Member) {
         let mut metrics = self.inner.raft.metrics();
         let other_leads = metrics.wait_until(|metrics| {
@@ -712,12 +695,12 @@ impl Store {
         let timeout = rest.clamp(Duration::from_millis(100), ASK);
         let target = (leader.node, leader.address);
         let question = self.inner.mesh.post(target, READ_INDEX, http::HeaderMap::new(), "".into(), timeout);
-        // Asking again costs nothing, so whoever does not answer at once, or leads no more, is not waited for.
+        // Retrying is cheap, so do not wait for a leader that is slow or deposed.
         tokio::select! {
             answer = question => match answer {
                 Ok(bytes) => serde_json::from_slice(&bytes).unwrap_or(ReadIndex::NotLeader),
                 Err(error) => {
-                    tracing::debug!(%error, "the leader does not say how far a read must be");
+                    tracing::debug!(%error, "the leader did not return a read index");
                     ReadIndex::NotLeader
                 }
             },
@@ -725,9 +708,9 @@ impl Store {
         }
     }
 
-    /// Up to which entry a read must have applied, if this controller leads.
+    /// The index that a linearizable read must wait for, if this controller is the leader.
     pub(crate) async fn read_index(&self) -> Result<ReadIndex, ReadError> {
-        // A lease holds only where every other controller is as patient as this one. All are as patient as with the factor 1.
+        // A lease is safe only if no other controller has shorter timeouts, which is guaranteed only with factor 1.
         let policies: &[ReadPolicy] = if self.inner.factor == 1 {
             &[ReadPolicy::LeaseRead, ReadPolicy::ReadIndex]
         } else {
@@ -754,12 +737,12 @@ impl Store {
                 Ok(()) => Ok(()),
                 Err(fatal) => Err(ReadError::Stopped { reason: fatal.to_string() }),
             },
-            Ok(Err(_ended)) => Err(ReadError::Stopped { reason: "raft has ended".to_owned() }),
+            Ok(Err(_ended)) => Err(ReadError::Stopped { reason: "raft has stopped".to_owned() }),
             Err(_elapsed) => Err(ReadError::Lags),
         }
     }
 
-    /// How the group of controllers stands, as far as this controller knows.
+    /// The Raft membership, as known to this controller.
     #[must_use]
     pub fn membership(&self) -> Membership {
         let receiver = self.inner.raft.metrics();
@@ -785,7 +768,7 @@ impl Store {
         }
     }
 
-    /// The controllers that the state names and whether they are heard.
+    /// The controllers in the state, and those of them that are ready.
     #[must_use]
     pub fn wanted_members(&self) -> (BTreeMap<RaftId, Member>, BTreeSet<RaftId>) {
         let state = self.state();
@@ -802,21 +785,21 @@ impl Store {
         (wanted, ready)
     }
 
-    /// Takes the next step towards the controllers that the state names. Answers whether there was one.
+    /// Takes the next step towards the controllers in the state. Returns whether there was one.
     ///
     /// # Errors
-    /// When Raft refuses the step now; it is taken again later.
+    /// Fails if Raft rejects the step now; it is retried later.
     pub async fn reconcile_membership(&self) -> Result<bool, String> {
         let (wanted, ready) = self.wanted_members();
         if !wanted.is_empty() && !wanted.contains_key(&self.inner.raft_id) {
-            // Who is removed does not lead the others through it, if one of them can.
+            // A leader that is being removed hands over first, if another controller can take over.
             self.hand_over().await;
             if !self.is_leader() {
                 return Ok(false);
             }
         }
         let Some(step) = membership::next_step(&self.membership(), &wanted, &ready) else { return Ok(false) };
-        tracing::info!(?step, "the group of controllers changes");
+        tracing::info!(?step, "changing the Raft membership");
         let raft = &self.inner.raft;
         let result = match step {
             Step::AddLearner(id, member) => raft.add_learner(id, member, false).await,
@@ -829,28 +812,28 @@ impl Store {
         result.map(|_response| true).map_err(|error| error.to_string())
     }
 
-    /// If this controller leads, lets another one lead that has everything.
+    /// If this controller is the leader, transfers leadership to one that is fully caught up.
     pub async fn hand_over(&self) {
         if !self.is_leader() {
             return;
         }
         if tokio::time::timeout(FINISH_CHANGE, self.finish_change_of_voters()).await.is_err() {
-            tracing::warn!("a change of the voters could not be finished in time: the next leader will try");
+            tracing::warn!("a voter change did not finish in time: the next leader will complete it");
         }
         let membership = self.membership();
         let heir = membership.voters.intersection(&membership.caught_up).find(|id| **id != self.inner.raft_id);
         let Some(heir) = heir else { return };
         if let Err(error) = self.inner.raft.trigger().transfer_leader(*heir).await {
-            tracing::debug!(%error, "leadership is not handed over");
+            tracing::debug!(%error, "could not transfer leadership");
             return;
         }
         if tokio::time::timeout(HAND_OVER, self.leadership_change(true)).await.is_err() {
-            tracing::debug!("no controller took over the leadership in time");
+            tracing::debug!("no controller took over leadership in time");
         }
     }
 
-    /// A half-done change needs the majority of the voters before it, which may be this controller alone: leaving then
-    /// would leave the others without a majority.
+    /// Finishes a voter change in progress. It needs a quorum of the old voters, which may be only this controller, so
+    /// leaving earlier would cost the others their quorum.
     async fn finish_change_of_voters(&self) {
         loop {
             let membership = self.membership();
@@ -859,22 +842,22 @@ impl Store {
             }
             let change = ChangeMembers::ReplaceAllVoters(membership.voters);
             if let Err(error) = self.inner.raft.change_membership(change, true).await {
-                tracing::debug!(%error, "the change of the voters cannot be finished yet");
+                tracing::debug!(%error, "the voter change cannot be finished yet");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
     }
 
-    /// Makes a snapshot now.
+    /// Takes a snapshot now.
     ///
     /// # Errors
-    /// When this controller has stopped.
+    /// Fails if this controller has stopped.
     pub async fn make_snapshot(&self) -> Result<(), ReadError> {
         let triggered = self.inner.raft.trigger().snapshot().await;
         triggered.map_err(|fatal| ReadError::Stopped { reason: fatal.to_string() })
     }
 
-    /// The numbers that this controller runs with.
+    /// The timeouts and limits in effect.
     #[must_use]
     pub fn tuning(&self) -> &Tuning {
         &self.inner.tuning
@@ -887,11 +870,11 @@ pub(crate) fn check_protocol(state: &State, required: MinProtocol) -> Result<(),
     })
 }
 
-/// Whether a proposal that was passed on is surely not in the log.
+/// Whether a forwarded proposal is certainly not in the log.
 fn was_not_taken(error: &MeshError) -> bool {
     match error {
         MeshError::Connect { .. } => true,
-        // A leader that fails while it writes is unavailable, too.
+        // A leader that fails in the middle of a write also reports `Unavailable`.
         MeshError::Refused { source, .. } => {
             !matches!(source.code, ErrorCode::Unavailable | ErrorCode::Internal | ErrorCode::Upstream)
         }
@@ -899,7 +882,8 @@ fn was_not_taken(error: &MeshError) -> bool {
     }
 }
 
-/// Where a controller keeps its log and snapshots: a directory for each Raft id, as a new one must not see the old one's.
+/// The directory for a controller's log and snapshots. Each Raft id has its own, so a new id never sees an old one's
+/// data.
 #[must_use]
 pub fn directory_of(state_directory: &Path, raft_id: RaftId) -> PathBuf {
     state_directory.join(format!("raft-{raft_id:016x}"))

@@ -20,9 +20,9 @@ use crate::identity::Peer;
 use crate::raft::network::{self, Greeter};
 use crate::raft::types::Member;
 
-/// Where the sender listens.
+/// The header with the sender's listen address.
 const ADDRESS: &str = "x-stack-address";
-/// What the sender's clock says, in milliseconds since the Unix epoch.
+/// The header with the sender's clock, in milliseconds since the Unix epoch.
 const CLOCK: &str = "x-stack-clock";
 
 /// Reads this host's clock.
@@ -32,20 +32,20 @@ pub type Clock = Arc<dyn Fn() -> Timestamp + Send + Sync>;
 struct Known {
     addresses: Addresses,
     clock: ClusterClock,
-    /// Those that greet. Older versions do not.
+    /// The controllers that have sent a greeting. Older versions never do.
     greeted: BTreeSet<NodeId>,
-    /// When a leader was last heard.
+    /// When a leader was last heard from.
     led: Option<Instant>,
 }
 
-/// The other controllers, as this one knows them.
+/// This controller's view of the other controllers.
 pub(super) struct Neighbours {
     own_address: Option<SocketAddr>,
     own_clock: Clock,
     state: watch::Receiver<Arc<State>>,
     since: Instant,
     known: Mutex<Known>,
-    /// Why the other controllers no longer count this one among them.
+    /// Why the other controllers have excluded this one.
     left_behind: watch::Sender<Option<Arc<str>>>,
 }
 
@@ -69,19 +69,19 @@ impl Neighbours {
         self.state.borrow().nodes.get(&node).map(|node| node.address)
     }
 
-    /// The cluster's time, as this controller would say it if it led.
+    /// Cluster time, as this controller would report it as leader.
     pub(super) fn time(&self) -> Timestamp {
         let state = Arc::clone(&self.state.borrow());
         let own = (self.own_clock)();
         self.known().clock.read(self.since.elapsed(), own, state.time, |node| state.controllers.contains_key(&node))
     }
 
-    /// Whether a controller is of a version that greets.
+    /// Whether a controller's version supports greetings.
     pub(super) fn has_greeted(&self, node: NodeId) -> bool {
         self.known().greeted.contains(&node)
     }
 
-    /// Returns when the other controllers have gone on without this one, with their reason.
+    /// Returns the reason once the other controllers have excluded this one.
     pub(super) async fn are_gone(&self) -> Arc<str> {
         let mut left_behind = self.left_behind.subscribe();
         let reason = left_behind.wait_for(Option::is_some).await.ok().and_then(|reason| reason.clone());
@@ -91,7 +91,7 @@ impl Neighbours {
         }
     }
 
-    /// How long ago a leader was heard.
+    /// The time since a leader was last heard from.
     pub(super) fn since_led(&self) -> Option<Duration> {
         self.known().led.map(|led| led.elapsed())
     }
@@ -136,7 +136,7 @@ impl Greeter for Neighbours {
     }
 }
 
-/// The layer around Raft's routes: hears what comes along with a call, and answers in kind.
+/// Middleware for the Raft routes: reads the greeting headers of a request, and adds them to the response.
 pub(super) async fn greet(Shared(neighbours): Shared<Arc<Neighbours>>, request: Request, next: Next) -> Response {
     if let Some(Peer::Node { id, .. }) = request.extensions().get::<Peer>() {
         neighbours.greeted(*id, request.headers());

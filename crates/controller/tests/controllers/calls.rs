@@ -1,7 +1,7 @@
-//! Calls to controllers and between hosts: the one form of a refusal, answers without a majority, other controllers that
-//! are asked, and streams that nobody reads.
+//! Calls to controllers and between hosts: the error format, stale reads, failover to other controllers, and unread
+//! streams.
 
-// What is not as expected fails the test, helpers included.
+// Helpers may panic too, which fails the test.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::SocketAddr;
@@ -22,14 +22,14 @@ use stack_model::Readiness;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// Blocks that never end.
+/// An endless stream of chunks.
 async fn endless() -> Body {
     let block = Bytes::from(vec![b'x'; 16 * 1024]);
     Body::from_stream(futures::stream::repeat_with(move || Ok::<_, std::io::Error>(block.clone())))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_that_nobody_reads_holds_up_no_other_and_no_call() {
+async fn an_unread_stream_blocks_no_other_stream_or_call() {
     let host = Host::first(tuning()).await;
     let credentials = Arc::new(Credentials::new(NodeIdentity::load(host.path()).unwrap().unwrap()).unwrap());
     let network = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -50,7 +50,7 @@ async fn a_stream_that_nobody_reads_holds_up_no_other_and_no_call() {
     let mut unread = Vec::new();
     for _ in 0..20 {
         let mut stream = open("/endless").await;
-        // What comes first is here; the rest piles up.
+        // Read only the first chunk, and let the rest back up.
         assert!(stream.next().await.unwrap().is_ok());
         unread.push(stream);
     }
@@ -81,7 +81,7 @@ async fn a_stream_that_nobody_reads_holds_up_no_other_and_no_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_refusal_has_the_error_body() {
+async fn every_rejection_has_the_error_body() {
     let host = Host::first(tuning()).await;
     until("it leads", async || host.leads().then_some(())).await;
     let http = reqwest::Client::builder()
@@ -121,7 +121,7 @@ async fn every_refusal_has_the_error_body() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_a_majority_reads_are_answered_as_old_and_writes_refused() {
+async fn without_quorum_reads_are_stale_and_writes_are_rejected() {
     let mut hosts = three(tuning()).await;
     let _: DeployResponse = post(&hosts[0].local(), routes::DEPLOY, &["shop"], &stack("shop", "a:1", 1)).await.unwrap();
     let left = hosts.remove(0);
@@ -132,7 +132,7 @@ async fn without_a_majority_reads_are_answered_as_old_and_writes_refused() {
     let heard: Arc<Mutex<Vec<OldState>>> = Arc::default();
     let hear = Arc::clone(&heard);
     let reader = left.local().with_old_reads(move |old| hear.lock().unwrap().push(old.clone()));
-    // A leader knows for a moment more that no other one can have been elected.
+    // The leader's lease stays valid for a moment.
     let told = until("an old answer", async || {
         let stacks: Vec<StackView> = reader.invoke(routes::STACKS, &[], CALL).await.unwrap();
         assert_eq!(stacks.len(), 1);
@@ -147,7 +147,7 @@ async fn without_a_majority_reads_are_answered_as_old_and_writes_refused() {
     let shop: StackDetail = reader.invoke(routes::STACK, &["shop"], CALL).await.unwrap();
     assert_eq!(shop.stack.name.as_str(), "shop");
 
-    // Who did not say that it will do, and who writes, is refused.
+    // Writes, and reads that did not opt in, are rejected.
     let refused = left.local().invoke::<Vec<StackView>>(routes::STACKS, &[], CALL).await.unwrap_err();
     assert_eq!(refused.refused().map(|body| body.code), Some(ErrorCode::Unavailable));
     let written = post::<_, DeployResponse>(&reader, routes::DEPLOY, &["shop"], &stack("shop", "a:1", 2)).await;
@@ -158,7 +158,7 @@ async fn without_a_majority_reads_are_answered_as_old_and_writes_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_that_is_no_member_any_more_is_passed_over_and_forgotten() {
+async fn a_removed_controller_is_skipped_and_forgotten() {
     let hosts = three(tuning()).await;
     let identity = operator(&hosts[0], "alice").await;
     let addresses: Vec<SocketAddr> = hosts.iter().map(|host| host.address).collect();
@@ -174,7 +174,7 @@ async fn a_controller_that_is_no_member_any_more_is_passed_over_and_forgotten() 
         hosts[0].local().call(routes::REMOVE_NODE, &[&removed], Some(&query), None::<&()>, CALL).await.unwrap();
     until("two are left", async || (hosts[0].voters() == 1 || hosts[0].voters() == 2).then_some(())).await;
 
-    // Its address stands first, and it still listens.
+    // Its address comes first, and it is still listening.
     let order = vec![addresses[2], addresses[0], addresses[1]];
     let client = Client::new(Endpoint::Controllers(order), Some(&identity)).unwrap();
     for _ in 0..3 {

@@ -1,6 +1,6 @@
-//! Three controllers on loopback: what was acknowledged is kept, whoever dies.
+//! Three controllers on loopback: acknowledged writes survive the loss of any of them.
 
-// What is not as expected fails the test, helpers included; times are printed for whoever looks.
+// Helpers may panic too, which fails the test. Timings are printed for information.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 use std::sync::Arc;
@@ -62,11 +62,11 @@ async fn a_deploy_through_a_follower_and_its_plan() {
     let refused = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &missing).await.unwrap_err();
     let message = refused.to_string();
     assert!(message.contains("missing:1") && message.contains("no such image"), "{message}");
-    // The reason comes while the caller still waits.
+    // The error arrives before the caller's timeout.
     let silent = stack("shop", "silent.example/web:1", 1);
     let refused = post::<_, DeployResponse>(&follower.local(), routes::DEPLOY, &["shop"], &silent).await.unwrap_err();
     let message = refused.refused().expect("an answer").message.clone();
-    assert!(message.contains("silent.example, did not answer"), "{message}");
+    assert!(message.contains("silent.example, did not respond"), "{message}");
     let _: Written =
         follower.local().call(routes::REMOVE_STACK, &["shop"], None::<&()>, None::<&()>, CALL).await.unwrap();
     until("the stack is gone", async || follower.controller().store().state().stacks.is_empty().then_some(())).await;
@@ -130,7 +130,7 @@ async fn acknowledged_writes_survive_the_death_of_the_leader() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_die_and_come_back_with_what_was_acknowledged() {
+async fn acknowledged_writes_survive_a_crash_of_all_controllers() {
     let mut hosts = three(tuning()).await;
     let node = hosts[1].identity.node;
     for number in 0..10 {
@@ -150,7 +150,7 @@ async fn all_die_and_come_back_with_what_was_acknowledged() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_that_ends_in_order_hands_over_and_none_is_missed() {
+async fn a_graceful_shutdown_transfers_leadership_without_a_gap() {
     let mut hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
     let node = hosts[leads].identity.node;
@@ -183,7 +183,7 @@ async fn a_controller_that_joins_late_gets_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_that_is_removed_loses_its_vote_and_is_not_heard_any_more() {
+async fn a_removed_controller_loses_its_vote_and_is_rejected() {
     let mut hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
     let (gone, rest) = ((leads + 1) % 3, (leads + 2) % 3);
@@ -192,7 +192,7 @@ async fn a_controller_that_is_removed_loses_its_vote_and_is_not_heard_any_more()
         let query = stack_api::bodies::RemoveNodeQuery { force: true };
         client.call::<_, (), Written>(routes::REMOVE_NODE, &[&id], Some(&query), None, CALL).await
     };
-    // Nobody's agent has reported, so all are down as far as the leader knows: no majority would be left.
+    // No agent has reported, so the leader considers all nodes down and the removal would lose quorum.
     let refused = remove(&hosts[leads].local()).await.unwrap_err();
     assert_eq!(refused.refused().unwrap().code, stack_api::ErrorCode::Conflict, "{refused}");
     let beat = crate::support::beat(&hosts);
@@ -203,7 +203,7 @@ async fn a_controller_that_is_removed_loses_its_vote_and_is_not_heard_any_more()
     })
     .await;
     beat.abort();
-    // It goes on campaigning, in vain.
+    // The removed controller keeps campaigning without effect.
     tokio::time::timeout(Duration::from_secs(1), std::future::pending::<()>()).await.unwrap_err();
     let view: ClusterView = hosts[rest].local().invoke(routes::CLUSTER, &[], CALL).await.unwrap();
     assert_eq!(view.leader, Some(hosts[leads].identity.node));
@@ -235,7 +235,7 @@ async fn the_leader_itself_can_be_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_of_few_large_entries_is_cut() {
+async fn a_log_of_few_large_entries_is_compacted() {
     let small = Tuning { log_bytes: 32 * 1024 * 1024, log_look: Duration::from_millis(50), ..tuning() };
     let mut host = Host::first(small).await;
     let node = host.identity.node;
@@ -256,7 +256,7 @@ async fn a_log_of_few_large_entries_is_cut() {
     let entries = host.controller().store().raft_metrics().last_log_index.unwrap() - first;
     assert!(entries < host.tuning.snapshot_after, "the number of entries alone is no reason");
     until("the log is small", async || (segments(&host) <= 2).then_some(())).await;
-    // What was cut off is in the snapshot.
+    // The compacted entries are in the snapshot.
     let revision = host.controller().store().state().revision;
     host.kill().await;
     host.start().await;
@@ -267,7 +267,7 @@ async fn a_log_of_few_large_entries_is_cut() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_controller_that_moves_takes_part_again() {
+async fn a_controller_rejoins_after_its_address_changes() {
     let mut hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
     let (moves, dies) = ((leads + 1) % 3, (leads + 2) % 3);
@@ -312,7 +312,7 @@ async fn the_clock_of_one_controller_does_not_move_the_clusters_time() {
     let hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
     let node = hosts[leads].identity.node;
-    // The leader's first: what the leader hears of a follower's clock stays until its next answer.
+    // Skew the leader's clock first, because the leader caches a follower's clock until its next response.
     for wrong in [leads, (leads + 1) % 3] {
         hosts[wrong].clock_error.store(HOUR, Ordering::Relaxed);
         label(&hosts[wrong].local(), node, &format!("asked{wrong}")).await.unwrap();
@@ -323,7 +323,7 @@ async fn the_clock_of_one_controller_does_not_move_the_clusters_time() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_without_a_majority_is_none_in_the_metrics() {
+async fn metrics_show_no_leader_without_quorum() {
     let mut hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
     let says = |host: &Host, line: &str| {
@@ -332,7 +332,7 @@ async fn a_leader_without_a_majority_is_none_in_the_metrics() {
     };
     let follower = (leads + 1) % 3;
     until("it leads", async || says(&hosts[leads], "stack_controller_raft_leader 1")).await;
-    // No agent is heard in this test.
+    // No agent sends heartbeats in this test.
     for host in [leads, follower] {
         until("it knows", async || says(&hosts[host], "stack_controller_nodes{readiness=\"down\"} 3")).await;
     }
@@ -354,7 +354,7 @@ async fn controllers_of_three_regions_read_write_and_elect() {
             let _: ClusterView = host.local().invoke(routes::CLUSTER, &[], CALL).await.unwrap();
         }
     }
-    // After a full stop somebody is elected.
+    // A leader is elected after a full restart.
     for host in &mut hosts {
         host.kill().await;
     }
@@ -371,12 +371,12 @@ async fn controllers_of_three_regions_read_write_and_elect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_command_is_carried_out_once_though_its_leader_fails_meanwhile() {
+async fn a_command_is_applied_once_despite_a_leader_failure() {
     let mut hosts = three(tuning()).await;
     for round in 0..3 {
         let leads = leader(&hosts).await;
         let asked = hosts[(leads + 1) % 3].local();
-        // A secret that is there is refused: whoever makes it a second time is told so.
+        // Creating an existing secret is rejected, so a duplicate apply would show up as an error.
         let makers: Vec<_> = (0..8)
             .map(|maker| {
                 let client = asked.clone();

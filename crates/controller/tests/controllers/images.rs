@@ -1,4 +1,4 @@
-//! Images between hosts: who may have them.
+//! Access control for images between hosts.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use crate::support::{CALL, Host, description, post, stack, tuning, until};
@@ -47,7 +47,7 @@ async fn an_image_goes_only_to_nodes_with_a_task_for_it() {
     let (runs, other) = (Worker::join("runs", &host).await, Worker::join("other", &host).await);
     let spec = stack("shop", "web", 1);
     let _: DeployResponse = host.local().call(routes::DEPLOY, &["shop"], None::<&()>, Some(&spec), CALL).await.unwrap();
-    // Only this one is heard, so it gets the task.
+    // Only this node sends heartbeats, so it gets the task.
     let task = until("a task", async || {
         let request = HeartbeatRequest { node: runs.identity.node, life: None };
         let _: HeartbeatResponse = post(&runs.client, routes::NODE_HEARTBEAT, &[], &request).await.ok()?;
@@ -60,12 +60,12 @@ async fn an_image_goes_only_to_nodes_with_a_task_for_it() {
     assert_eq!(other.ask(asks(runs.identity.node)).await, ImagesAnswer::Permitted { belongs: false });
     let refused = runs.ask(asks(other.identity.node)).await;
     assert!(matches!(&refused, ImagesAnswer::Refused { reason } if reason.contains("has no task")), "{refused:?}");
-    // Who has no task is sent nowhere, even if another node has it.
+    // A node without a task gets no source, even if another node has the image.
     let source = || ImagesQuestion::Source { image: image.clone(), blob: blob.clone(), passed: Vec::new() };
     assert_eq!(runs.ask(source()).await, ImagesAnswer::Registry);
     assert_eq!(other.ask(source()).await, ImagesAnswer::Registry);
 
-    // Each speaks for itself.
+    // A node cannot ask on behalf of another.
     let request = ImagesRequest { node: runs.identity.node, question: source() };
     let refused = post::<_, ImagesAnswer>(&other.client, routes::NODE_IMAGE_SOURCES, &[], &request).await.unwrap_err();
     assert_eq!(refused.refused().unwrap().code, ErrorCode::Forbidden);
@@ -107,7 +107,7 @@ async fn a_node_may_have_the_images_that_it_is_asked_to_build_with() {
         "context": image,
         "contexts": {"base": {"image": {"reference": format!("team/base:1@{image}")}}},
     });
-    // The node does not answer, but it was asked.
+    // The node does not respond, but access was granted.
     post::<_, serde_json::Value>(&host.local(), routes::NODE_BUILD, &["builds"], &build).await.unwrap_err();
     assert_eq!(permission().await, ImagesAnswer::Permitted { belongs: true });
 }

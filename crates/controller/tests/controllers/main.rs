@@ -1,4 +1,4 @@
-//! Controllers on loopback. One program, so that it is linked once.
+//! Controllers on loopback. One binary, so that it is linked only once.
 
 mod calls;
 mod cluster;

@@ -1,6 +1,6 @@
-//! Who gets in, who is turned away and why, and what an agent and the leader say to each other.
+//! Joining, authentication, and the session between an agent and the leader.
 
-// What is not as expected fails the test, helpers included; times are printed for whoever looks.
+// Helpers may panic too, which fails the test. Timings are printed for information.
 #![allow(clippy::unwrap_used, clippy::expect_used, clippy::print_stdout)]
 
 use std::io::{self, Write};
@@ -128,7 +128,7 @@ async fn a_wrong_token_is_refused_and_logged() {
     let error = refusal(&target("w", &wrong, &host)).await;
     let JoinError::Refused { source, .. } = &error else { panic!("{error:?}") };
     assert_eq!(source.code, ErrorCode::Forbidden);
-    log.says(&["refused", "the join token is wrong", "127.0.0.1:"]).await;
+    log.says(&["refused", "the join token is invalid", "127.0.0.1:"]).await;
 
     let error = refusal(&target("w", &other.tokens().await.worker, &host)).await;
     assert!(matches!(error, JoinError::WrongCluster { .. }), "{error:?}");
@@ -175,8 +175,8 @@ async fn foreign_expired_and_missing_certificates_are_refused_and_logged() {
     let expired = Identity { ca_certificate: ours.ca_certificate.clone(), certificate, key: key.to_string() };
     let refused = list(&expired).await.unwrap_err();
     assert_eq!(code(&refused), ErrorCode::Unauthenticated);
-    assert!(refused.to_string().contains("the certificate of operator `alice` has ended"), "{refused}");
-    log.says(&["refused", "127.0.0.1:", "operator `alice`", "has ended"]).await;
+    assert!(refused.to_string().contains("the certificate of operator `alice` has expired"), "{refused}");
+    log.says(&["refused", "127.0.0.1:", "operator `alice`", "has expired"]).await;
 
     let mut roots = rustls::RootCertStore::empty();
     roots.add(authority.certificate().clone()).unwrap();
@@ -209,14 +209,14 @@ async fn foreign_expired_and_missing_certificates_are_refused_and_logged() {
     let too_much = vec![b'x'; 5 << 20];
     let answer = nobody.post(url("/v1/join")).body(too_much).send().await.unwrap();
     assert_eq!(answer.status(), 413);
-    log.says(&["refused", "a certificate is needed", "/v1/cluster/tokens"]).await;
+    log.says(&["refused", "a certificate is required", "/v1/cluster/tokens"]).await;
 
     let document: serde_json::Value = nobody.get(url("/v1/openapi.json")).send().await.unwrap().json().await.unwrap();
     assert_eq!(document["openapi"].as_str().map(|version| &version[..2]), Some("3."));
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_speaks_for_itself_alone() {
+async fn a_node_can_act_only_for_itself() {
     let log = Log::get();
     let host = Host::first(tuning()).await;
     let (one, two) = (Worker::join("one", &host).await, Worker::join("two", &host).await);
@@ -228,8 +228,13 @@ async fn a_node_speaks_for_itself_alone() {
         .await
         .unwrap_err();
     assert_eq!(code(&refused), ErrorCode::Forbidden);
-    log.says(&["refused", "may not speak for node", &two.identity.node.to_string(), &one.identity.node.to_string()])
-        .await;
+    log.says(&[
+        "refused",
+        "may not act on behalf of node",
+        &two.identity.node.to_string(),
+        &one.identity.node.to_string(),
+    ])
+    .await;
     let report = Report { inventory: None, node: two.identity.node, generation: 1, tasks: [].into() };
     let refused = post::<_, serde_json::Value>(&client, routes::NODE_REPORT, &[], &report).await.unwrap_err();
     assert_eq!(code(&refused), ErrorCode::Forbidden);
@@ -300,7 +305,7 @@ async fn a_certificate_is_renewed() {
     renewed.beat(&host).await.unwrap();
 }
 
-/// The host was off since: its certificate ended long ago.
+/// Replaces the certificate with one that expired long ago, as if the host had been off.
 fn end_certificate(directory: &std::path::Path, cluster: &ClusterIdentity) -> NodeIdentity {
     let mut identity = NodeIdentity::load(directory).unwrap().unwrap();
     let authority = Authority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
@@ -313,7 +318,7 @@ fn end_certificate(directory: &std::path::Path, cluster: &ClusterIdentity) -> No
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn hosts_that_were_off_until_their_certificates_ended_take_part_again() {
+async fn hosts_with_expired_certificates_rejoin() {
     let mut hosts = three(tuning()).await;
     let (mut worker, removed) = (Worker::join("one", &hosts[0]).await, Worker::join("two", &hosts[0]).await);
     let id = removed.identity.node.to_string();
@@ -344,7 +349,7 @@ async fn hosts_that_were_off_until_their_certificates_ended_take_part_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_sends_agents_to_the_leader() {
+async fn a_follower_redirects_agents_to_the_leader() {
     let hosts = three(tuning()).await;
     let leads = leader(&hosts).await;
     let worker = Worker::join("one", &hosts[(leads + 1) % 3]).await;
@@ -388,7 +393,7 @@ async fn assigned(worker: &Worker, host: &Host, after: u64) -> stack_model::Assi
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn tasks_go_to_nodes_that_are_heard_and_leave_those_that_fall_silent() {
+async fn tasks_go_to_live_nodes_and_leave_silent_ones() {
     let host = Host::first(tuning()).await;
     let (one, two) = (Worker::join("one", &host).await, Worker::join("two", &host).await);
     let (alive, silent) = (Arc::new(one), Arc::new(two));
@@ -441,7 +446,7 @@ async fn tasks_go_to_nodes_that_are_heard_and_leave_those_that_fall_silent() {
     alive_beat.abort();
 }
 
-/// Somebody without a certificate, who knows the cluster's authority.
+/// A client without a certificate that trusts the cluster's CA.
 fn stranger(host: &Host) -> rustls::ClientConfig {
     let cluster = host.controller().store().state().identity.clone().unwrap();
     let authority = Authority::load(&cluster.ca_certificate, &cluster.ca_key.0, &cluster.cluster_id).unwrap();
@@ -455,7 +460,7 @@ fn stranger(host: &Host) -> rustls::ClientConfig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_join_whose_answer_was_lost_makes_no_second_member() {
+async fn a_retried_join_creates_no_second_member() {
     let host = Host::first(tuning()).await;
     let tokens = host.tokens().await;
     for token in [&tokens.worker, &tokens.controller] {
@@ -468,7 +473,7 @@ async fn a_join_whose_answer_was_lost_makes_no_second_member() {
         assert_eq!(host.controller().store().state().nodes.len(), before + 1);
         assert!(!directory.path().join("joining.json").exists());
 
-        // Nobody else becomes that member with the token alone.
+        // The token alone does not let another host take over that member.
         let (_key, certificate_request) = new_key().unwrap();
         let request = JoinRequest {
             token: token.clone(),
@@ -491,12 +496,12 @@ async fn a_join_whose_answer_was_lost_makes_no_second_member() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn strangers_are_few_and_keep_no_member_out() {
+async fn anonymous_connections_are_limited_and_do_not_block_members() {
     let host = Host::first(tuning()).await;
     let ours = operator(&host, "alice").await;
     let connector = tokio_rustls::TlsConnector::from(Arc::new(stranger(&host)));
     let mut strangers = Vec::new();
-    // Each is let in when it can read; one too many is shown the door.
+    // Connect until the limit is reached; a successful read shows that a connection was accepted.
     let refused = loop {
         assert!(strangers.len() <= 64, "there is no limit");
         let stream = tokio::net::TcpStream::connect(host.address).await.unwrap();
@@ -520,7 +525,7 @@ async fn strangers_are_few_and_keep_no_member_out() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_second_host_of_one_identity_is_refused_whichever_controller_it_asks() {
+async fn a_clone_is_rejected_by_every_controller() {
     let hosts = three(Tuning { node_timeout: crate::support::PATIENCE, ..tuning() }).await;
     let leads = leader(&hosts).await;
     let worker = Worker::join("one", &hosts[leads]).await;
@@ -530,7 +535,7 @@ async fn the_second_host_of_one_identity_is_refused_whichever_controller_it_asks
     let (copy, _) = life::begin(copied.path(), at(2));
     for asked in &hosts {
         let identity = NodeIdentity { controllers: vec![asked.address], ..worker.identity.clone() };
-        // A restart is no copy.
+        // A restart is not treated as a clone.
         let (first, kept) = life::begin(worker.directory.path(), at(1));
         kept.unwrap();
         assert_eq!(life::claim(&identity, &first).await, Claim::Admitted);

@@ -1,6 +1,6 @@
-//! A cluster that goes on after the loss of most controllers, and one that is restored from a backup.
+//! A cluster that recovers from quorum loss, and one that is restored from a backup.
 
-// What is not as expected fails the test, helpers included.
+// Helpers may panic too, which fails the test.
 #![allow(clippy::unwrap_used, clippy::expect_used)]
 
 use crate::support::{Host, PATIENCE, label, leader, post, stack, three, tuning, until};
@@ -9,12 +9,12 @@ use stack_api::views::DeployResponse;
 use stack_controller::recovery::{RecoverError, go_on_alone};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_survivor_goes_on_and_the_others_find_out() {
+async fn a_survivor_recovers_and_the_others_learn_of_it() {
     let mut hosts = three(tuning()).await;
     let first = leader(&hosts).await;
     let _: DeployResponse =
         post(&hosts[first].local(), routes::DEPLOY, &["shop"], &stack("shop", "a:1", 1)).await.unwrap();
-    // The last acknowledged write may be in the log of the survivor alone, and not applied there.
+    // The last acknowledged write may be in the survivor's log without having been applied there.
     let mut lost = vec![hosts.remove(first)];
     let node = hosts[0].identity.node;
     label(&lost[0].local(), node, "last").await.unwrap();
@@ -40,7 +40,7 @@ async fn a_survivor_goes_on_and_the_others_find_out() {
     assert_eq!((state.nodes.len(), state.controllers.len()), (3, 1));
     label(&survivor.local(), node, "after").await.unwrap();
 
-    // Both lost ones are a majority of the former group.
+    // The two lost controllers form a quorum of the previous group.
     for host in &mut lost {
         host.start().await;
     }
@@ -51,7 +51,7 @@ async fn a_survivor_goes_on_and_the_others_find_out() {
     }
     label(&survivor.local(), node, "later").await.unwrap();
     assert_eq!(survivor.voters(), 1);
-    // It goes on after a restart, too.
+    // The recovered cluster also survives a restart.
     survivor.kill().await;
     survivor.start().await;
     until("it leads again", async || survivor.leads().then_some(())).await;
@@ -59,7 +59,7 @@ async fn a_survivor_goes_on_and_the_others_find_out() {
 }
 
 #[tokio::test]
-async fn a_worker_cannot_go_on_alone() {
+async fn a_worker_cannot_recover_the_cluster() {
     let host = Host::first(tuning()).await;
     let worker = stack_controller::NodeIdentity { raft_id: None, ..host.identity.clone() };
     let refused = go_on_alone(host.path(), &worker, host.address).await.unwrap_err();

@@ -1,4 +1,4 @@
-//! Pure. Takes over the tasks that a host reports after a restore. See [`crate::reconciliation`].
+//! Pure. Adopts the tasks that a host reports after a restore. See [`crate::reconciliation`].
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use crate::rollout::wanted_slots;
 use crate::state::{Service, Stack, State};
 use crate::{inventory, networks, reconciliation, schedule, volumes};
 
-/// False: the node has reported before.
+/// Returns false if the node has already reported.
 pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     let node = host.assignment.node;
     let Some(found) = state.reconciliation.as_ref().filter(|found| found.pending.contains(&node)) else { return false };
@@ -27,7 +27,7 @@ pub(super) fn reconcile(state: &mut State, host: HostState) -> bool {
     if is_ahead {
         for (id, assigned) in &host.assignment.tasks {
             let status = host.report.tasks.get(id).filter(|status| is_running(assigned, status));
-            // On a copy: a task that does not fit leaves nothing behind.
+            // Work on a copy, so that a task that cannot be adopted leaves no partial changes.
             let mut next = state.clone();
             if status.is_some() && !state.tasks.contains_key(id) && adopt(&mut next, &host, *id, assigned).is_some() {
                 *state = next;
@@ -44,7 +44,7 @@ fn is_running(assigned: &AssignedTask, status: &TaskStatus) -> bool {
     assigned.desired == DesiredState::Running && may_run && status.container.is_some() && !status.phase.is_terminal()
 }
 
-/// A task that the host was told to stop never runs again.
+/// Updates known tasks from the host's state. A task that the host was told to stop never runs again.
 fn follow_known_tasks(state: &mut State, host: &HostState) {
     let is_unconfirmed = |claim: Option<&VolumeClaim>| claim.is_some_and(|claim| !claim.confirmed);
     for task in state.tasks_on(host.assignment.node).cloned().collect::<Vec<_>>() {
@@ -53,7 +53,7 @@ fn follow_known_tasks(state: &mut State, host: &HostState) {
         let is_ahead = host.assignment.generation >= task.revision;
         let mut has_ended = task.is_active() && is_ahead && !is_told_to_run;
         if task.is_active() && !has_ended && is_unconfirmed(task.claim.as_ref()) {
-            // Another first task may have taken its place, on a host that has not reported yet.
+            // An unconfirmed first task may have been superseded by one on a host that has not reported yet.
             has_ended = assigned.is_none_or(|assigned| is_unconfirmed(assigned.claim.as_ref()))
                 || inventory::is_misplaced(state, &task);
             if !has_ended {
@@ -71,10 +71,10 @@ fn follow_known_tasks(state: &mut State, host: &HostState) {
     }
 }
 
-/// `None`: the task contradicts the state, or a newer one has taken its place.
+/// Returns `None` if the task conflicts with the state or was superseded by a newer one.
 fn adopt(state: &mut State, host: &HostState, id: TaskId, assigned: &AssignedTask) -> Option<()> {
     let (node, key) = (host.assignment.node, &assigned.service);
-    // The best knowledge of the task's age: a host that was cut off has an older assignment than that of its successor.
+    // The best estimate of the task's age: a partitioned host has an older assignment than its successor's host.
     let revision = host.assignment.generation;
     let rivals: Vec<&Task> =
         state.tasks_in(key, assigned.slot).filter(|task| task.is_active() && task.node != node).collect();
@@ -131,7 +131,8 @@ fn network_service<'a>(host: &'a HostState, network: &str, key: &ServiceKey) -> 
     host.services.get(network)?.get(key)
 }
 
-/// A service that the backup does not have. Its stack file is unknown, so it wants no replicas and only keeps the tasks that run.
+/// Adds a placeholder for a service that is not in the backup. Its stack file is unknown, so it has zero replicas and
+/// only keeps its running tasks.
 fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> Option<()> {
     let (key, task) = (&assigned.service, &assigned.spec);
     let on_network = task.networks.keys().find_map(|network| network_service(host, network, key));
@@ -177,7 +178,7 @@ fn add_service(state: &mut State, host: &HostState, assigned: &AssignedTask) -> 
     Some(())
 }
 
-/// A user has said what these tasks' services should run: from now on they are judged like all others.
+/// Clears the `newer` flag once a user has redefined these tasks' services, so they are reconciled like all others.
 pub(super) fn release(state: &mut State, is_meant: impl Fn(&Task) -> bool) -> bool {
     let tasks = state.newer_tasks().filter(|task| is_meant(task));
     let ids: Vec<TaskId> = tasks.map(|task| task.id).collect();

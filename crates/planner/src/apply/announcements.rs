@@ -1,5 +1,5 @@
-//! Pure. Finds the nodes whose assignment an entry changed, and the networks whose document it changed. It compares the state
-//! before and after the entry, so commands do not have to announce anything.
+//! Pure. Finds the nodes whose assignment and the networks whose document an entry changed. It diffs the state before
+//! and after the entry, so commands need not track this themselves.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,13 +17,13 @@ use crate::state::{Service, State};
 
 #[derive(Default)]
 struct Changed {
-    /// Nodes with another assignment.
+    /// Nodes whose assignment changed.
     nodes: BTreeSet<NodeId>,
-    /// Networks with another document, by full name.
+    /// Networks whose document changed, by full name.
     networks: BTreeSet<String>,
 }
 
-/// Gives whatever the entry changed a new generation. Costs as much as the entry changed.
+/// Bumps the generation of everything that the entry changed. The cost is proportional to the change.
 pub(super) fn announce(before: &State, state: &mut State) {
     let mut changed = Changed::default();
     changed.by_tasks(before, state);
@@ -47,7 +47,7 @@ pub(super) fn announce(before: &State, state: &mut State) {
     }
 }
 
-/// The part of a task that its node is told and that can change. While it drains, its node hears nothing new.
+/// The mutable part of a task in its node's assignment. It does not change while the task is draining.
 fn assigned(task: &Task) -> (DesiredState, Option<&RequestId>, (bool, bool, Option<&VolumeClaim>)) {
     let conditions = (task.held, task.newer, task.claim.as_ref());
     match task.draining {
@@ -56,23 +56,23 @@ fn assigned(task: &Task) -> (DesiredState, Option<&RequestId>, (bool, bool, Opti
     }
 }
 
-/// The part of a task that the hosts on its networks are told and that can change.
+/// The mutable part of a task in its networks' documents.
 const fn endpoint(task: &Task) -> (DesiredState, bool) {
     (task.desired, task.status.ready)
 }
 
-/// The part of a network that the hosts on it have from their assignments, beside their own addresses.
+/// The part of a network in its hosts' assignments, other than their own addresses.
 fn frame(network: &Network) -> (u64, u32, &[ipnet::IpNet], bool, Option<bool>, Option<u32>) {
     let spec = &network.spec;
     (network.id, network.vni, &network.subnets, spec.internal, spec.encrypted, spec.mtu)
 }
 
-/// The part of a service that the hosts on its networks are told.
+/// The part of a service in its networks' documents.
 fn published(service: &Service) -> (&TaskSpec, EndpointMode, bool, &[PublishedPort]) {
     (&service.task_spec, service.spec.endpoint_mode, service.spec.sticky, &service.spec.ports)
 }
 
-/// The part of a node that the others on its networks are told.
+/// The part of a node in its networks' documents.
 fn neighbour(node: &Node) -> (IpAddr, Option<u32>, u32, Option<&NodeEncryption>, bool) {
     let description = &node.description;
     let is_ready = node.readiness == Readiness::Ready;
@@ -83,7 +83,7 @@ impl Changed {
     fn by_tasks(&mut self, before: &State, state: &State) {
         for difference in before.tasks.diff(&state.tasks) {
             match difference {
-                // Their networks have changed with them.
+                // Their networks are handled by the network diff.
                 DiffItem::Add(_, task) | DiffItem::Remove(_, task) => {
                     self.nodes.insert(task.node);
                 }
@@ -118,7 +118,7 @@ impl Changed {
                         self.networks.insert(name.clone());
                     }
                     if old.spec.internal != new.spec.internal {
-                        // Its services may publish by way of another of their networks now.
+                        // Its services may now publish through a different network.
                         let services = new.services.keys().filter_map(|key| state.services.get(key));
                         self.networks.extend(services.flat_map(|service| service.task_spec.networks.keys().cloned()));
                     }
@@ -127,7 +127,7 @@ impl Changed {
         }
     }
 
-    /// Hosts that came to a network, left it, or have it otherwise than before.
+    /// Marks hosts that joined or left a network, or whose configuration for it changed.
     fn by_hosts(&mut self, old: &Network, new: &Network) {
         if frame(old) != frame(new) {
             self.nodes.extend(old.hosts.keys().chain(new.hosts.keys()));
@@ -200,7 +200,7 @@ impl Changed {
                 concerned.extend(reporting.map(|(node, _)| *node));
             }
         }
-        // Records on a node count only while it is a member.
+        // Volume records on a node count only while it is a member.
         if before.nodes.diff(&state.nodes).any(|item| !matches!(item, DiffItem::Update { .. })) {
             concerned.extend(state.inventories.keys());
         }
@@ -216,13 +216,13 @@ impl Changed {
                 DiffItem::Add(id, _) => {
                     self.nodes.insert(*id);
                 }
-                // Its networks have changed with it.
+                // Its networks are handled by the network diff.
                 DiffItem::Remove(..) => {}
                 DiffItem::Update { old: (_, old), new: (id, new) } => {
                     if inventory::is_reporting(before, *id) != inventory::is_reporting(state, *id) {
                         self.nodes.insert(*id);
                     }
-                    // Host names of tasks may contain that of the node.
+                    // Task host names can contain the node's name.
                     if neighbour(old) != neighbour(new) || old.name != new.name {
                         self.networks.extend(networks_of(state, *id).map(|(name, _)| name.clone()));
                     }

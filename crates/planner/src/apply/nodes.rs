@@ -27,7 +27,7 @@ pub(super) fn add_node(
     };
     let predecessor = state.nodes.values().find(is_rebuilt).filter(|_| !state.nodes.contains_key(&id)).cloned();
     if let Some(old) = &predecessor {
-        // Its tasks wait for their volumes on the new disk, and do not start with empty ones.
+        // Its tasks wait for their volumes to be restored on the new disk instead of starting with empty ones.
         let names =
             state.volumes.iter().filter(|(_, home)| home.nodes().contains(&old.id)).map(|(name, _)| name.clone());
         for name in names.collect::<Vec<_>>() {
@@ -116,7 +116,7 @@ pub(super) fn remove_node(state: &mut State, id: NodeId, force: bool) -> Result<
     Ok(changed(state))
 }
 
-/// The host that was set up in the place of a lost one, and got another name because that one was still a member.
+/// The host that replaced a lost one, and got a different name because the lost one was still a member.
 fn heir(state: &State, lost: &Node) -> Option<NodeId> {
     let lost_at = match lost.readiness {
         _ if state.is_pending(lost.id) => state.restored_at?,

@@ -13,9 +13,9 @@ use crate::{files, history, networks, ports, reconciliation, schedule};
 
 /// The services that a new specification of their stack applies to.
 pub(super) enum Scope {
-    /// All.
+    /// All services.
     Stack,
-    /// At most one. `force`: its tasks are replaced in any case.
+    /// At most one service. `force` replaces its tasks even if they are unchanged.
     Service { service: Option<ServiceName>, force: bool },
 }
 
@@ -42,14 +42,14 @@ pub(super) fn put_stack(
     {
         return Err(Rejected::Conflict { stack: spec.name, expected, present });
     }
-    // A stack ends with its last part.
+    // A stack is removed together with its last resource.
     let has_files = spec.secrets.values().chain(spec.configs.values()).any(|file| !file.external);
     let has_placeholders = services_of(state, &spec.name).any(|key| !scope.has(key) && state.is_placeholder(key));
     let is_edit = matches!(scope, Scope::Service { .. });
     if is_edit && spec.services.is_empty() && !has_files && !has_placeholders {
         return remove_stack(state, &spec.name, entry.request.as_ref());
     }
-    // Everything that can be refused is refused before anything is changed.
+    // Run all validation before changing any state.
     files::settle(state, &mut spec, &contents)?;
     let mut wanted: BTreeMap<ServiceKey, (ServiceSpec, TaskSpec)> = BTreeMap::new();
     let mut services: BTreeMap<ServiceKey, ServiceSpec> = BTreeMap::new();
@@ -58,7 +58,7 @@ pub(super) fn put_stack(
         if let Some(image) = service.container.images().find(|image| image.digest.is_none()) {
             return Err(Rejected::NoDigest { service: key, image: image.reference.clone() });
         }
-        // After a rollback a service has other ports than its stack says.
+        // After a rollback, a service's ports can differ from those in its stack spec.
         let running = state.services.get(&key).filter(|_| !scope.has(&key));
         services.insert(key, running.map_or(service, |running| &running.spec).clone());
     }
@@ -104,7 +104,7 @@ pub(super) fn put_stack(
     let present = state.stacks.get(&spec.name).cloned();
     let present = present.as_ref();
     let created_at = present.map_or(now, |stack| stack.created_at);
-    // A client that says nothing of it changes nothing of it.
+    // Keep the stored origin if the client sends none.
     let origin = entry.origin.clone().or_else(|| present.and_then(|stack| stack.origin.clone()));
     let is_gone =
         |key: &&ServiceKey| !spec.services.contains_key(&key.service) && (scope.has(key) || !state.is_placeholder(key));
@@ -139,8 +139,8 @@ pub(super) fn put_stack(
     Ok(changed(state))
 }
 
-/// Services that are to be restarted with one that they need are replaced where that one is; those with a new version wait for
-/// what they need.
+/// Restarts dependents with `restart: true` when their dependency is replaced, and gates new versions on their
+/// dependencies.
 pub(crate) fn go_round_together(state: &mut State, keys: &[ServiceKey], request: Option<&RequestId>) {
     let revision = state.revision;
     loop {
@@ -194,7 +194,7 @@ fn put_service(
                 service.update = None;
             }
             task_spec.round = if force { revision } else { service.task_spec.round };
-            // Also where the last rollout has just stopped the only task.
+            // This also covers a rollout that has just stopped the only task.
             let runs = runs || service.update.as_ref().is_some_and(Update::is_unproved);
             if *service.task_spec != task_spec {
                 if !is_placeholder {
@@ -208,12 +208,12 @@ fn put_service(
                 .as_ref()
                 .is_some_and(|update| matches!(update.state, UpdateState::RolledBack { .. }))
             {
-                // What runs since the rollback is now what the user wants.
+                // The rolled-back spec is now the desired one.
                 service.update = None;
             } else if *service.spec != spec
                 && service.update.as_ref().is_some_and(|update| matches!(update.state, UpdateState::Paused { .. }))
             {
-                // A deploy is what a paused rollout waits for, also one that only changes how it is done.
+                // Any deploy resumes a paused rollout, even one that only changes the update policy.
                 service.update = Some(Update { started_at: now, state: UpdateState::Rolling });
             }
             if *service.spec != spec || service.version == revision || service.stopped {
@@ -232,8 +232,7 @@ fn put_service(
     }
 }
 
-/// What a failed update returns to is the last spec whose rollout was not broken off: a spec that never proved itself is
-/// nothing to return to.
+/// Records the rollback target: the last spec whose rollout was not interrupted. An unproven spec is never a target.
 fn remember_previous(service: &mut Service, wanted: &TaskSpec) {
     let is_unproved = service.update.as_ref().is_some_and(Update::is_unproved);
     if !is_unproved || service.previous.is_none() {
@@ -249,7 +248,7 @@ pub(super) fn services_of<'a>(state: &'a State, stack: &'a StackName) -> impl It
     state.services.keys().filter(move |key| key.stack == *stack)
 }
 
-/// What a task of the service runs: the service's container with everything of the stack that it names.
+/// Builds a task spec from the service's container and the stack resources that it references.
 fn task_spec(stack: &StackSpec, key: &ServiceKey, service: &ServiceSpec) -> Result<TaskSpec, Rejected> {
     let full_name = |given: Option<&String>, name: &str| stack.name.full_name(given, name);
     let mut networks = BTreeMap::new();
@@ -359,7 +358,7 @@ pub(super) fn scale(
     Ok(if changed_stacks.is_empty() { unchanged(state) } else { changed(state) })
 }
 
-/// Whether the service can return to its previous spec: it has one, and nobody took its ports meanwhile.
+/// Whether the service has a previous spec whose ports are still free.
 pub(crate) fn can_roll_back(state: &State, key: &ServiceKey, service: &Service) -> bool {
     let Some(previous) = &service.previous else { return false };
     service.previous_task_spec.is_some()
@@ -376,7 +375,7 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
     let (Some(previous), Some(task_spec)) = (service.previous.clone(), service.previous_task_spec.clone()) else {
         return false;
     };
-    // The number of replicas is not what failed.
+    // Keep the current replica count.
     let spec = ServiceSpec { mode: service.spec.mode, ..(*previous).clone() };
     let update = Update { started_at: state.time, state: UpdateState::RollingBack { reason } };
     let revision = state.revision;
@@ -387,7 +386,7 @@ pub(super) fn roll_back(state: &mut State, key: &ServiceKey, version: u64, reaso
         service.previous = None;
         service.previous_task_spec = None;
         service.update = Some(update);
-        // It ran once with what it needs.
+        // The previous spec has already passed its gate.
         service.waits = false;
     }
     networks::settle_service(state, key);

@@ -8,13 +8,14 @@ use stack_model::{Node, ServiceKey, Stamp, Timestamp};
 
 use crate::state::{Service, ServiceRecord, State, UpdateState};
 
-/// The stamp of the present entry. Unknown while a controller of an earlier release is there: it would not record the same.
+/// The stamp for the current entry. Unknown while an older controller is a member, because it would not record the same
+/// one.
 pub(crate) fn present(state: &State) -> Stamp {
     if state.controllers_know(EDITS) { Stamp { revision: state.revision, time: state.time } } else { Stamp::default() }
 }
 
-/// Stamps a service after an edit that changed nothing: Docker's clients take a new `Version.Index` as the receipt of their update.
-/// Returns whether it did.
+/// Stamps a service after a no-op edit, because Docker clients treat a new `Version.Index` as confirmation of their
+/// update. Returns whether it did.
 pub(super) fn touch(state: &mut State, key: &ServiceKey) -> bool {
     let (stamp, is_known) = (present(state), state.controllers_know(SWARM_OPTIONS));
     let record = state.services.get_mut(key).and_then(|service| service.record.as_mut());
@@ -23,7 +24,7 @@ pub(super) fn touch(state: &mut State, key: &ServiceKey) -> bool {
     true
 }
 
-/// Costs as much as the entry changed.
+/// The cost is proportional to the change.
 pub(super) fn record(before: &State, state: &mut State) {
     let stamp = present(state);
     let (services, nodes) = (state.services.clone(), state.nodes.clone());
@@ -64,7 +65,7 @@ const fn first(stamp: Stamp) -> ServiceRecord {
     ServiceRecord { created_at: stamp.time, stamp, former: None, rollout: None }
 }
 
-/// `oldest`: the creation time of a service without a record.
+/// `oldest` is the creation time to use for a service without a record.
 fn next(old: &Service, new: &Service, stamp: Stamp, oldest: Timestamp) -> Option<ServiceRecord> {
     if old.removing && !new.removing {
         return Some(first(stamp));

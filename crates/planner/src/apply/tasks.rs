@@ -1,4 +1,4 @@
-//! Pure. Changes of tasks, by plans and by reports.
+//! Pure. Task changes from plans and reports.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use crate::schedule::{self, Wanted};
 use crate::state::State;
 use crate::{files, inventory, jobs, moves, networks, reconciliation, rollout, volumes};
 
-/// The task is given up: its node is lost, or left the cluster.
+/// Marks a task as lost because its node is down or left the cluster.
 pub(super) fn lose(state: &mut State, id: TaskId) {
     let now = state.time;
     if let Some(task) = state.tasks.get_mut(&id)
@@ -40,7 +40,7 @@ pub(super) fn lose(state: &mut State, id: TaskId) {
     }
 }
 
-/// The task need not go on for the sake of those who send it something: its host is told so.
+/// Ends a task's draining, so that its host is told to stop it.
 fn end_draining(state: &mut State, id: TaskId) -> bool {
     let drains = state.tasks.get(&id).is_some_and(|task| task.draining.is_some());
     if drains {
@@ -49,14 +49,14 @@ fn end_draining(state: &mut State, id: TaskId) -> bool {
     drains
 }
 
-/// Whether a report would change anything. The leader asks before it writes one into the log: agents say the same again
-/// from time to time, in case it was lost or overtaken.
+/// Whether a report would change anything. The leader checks this before writing it to the log, because agents
+/// periodically resend reports in case one was lost or reordered.
 #[must_use]
 pub fn is_news(state: &State, report: &Report) -> bool {
     let is_task_news = |(id, status): (&TaskId, &TaskStatus)| {
         state.tasks.get(id).is_some_and(|task| task.node == report.node && changes_status(task, status))
     };
-    // Its tasks are those of a state that is lost.
+    // A pending node's tasks belong to the pre-restore state.
     !state.is_pending(report.node) && (report.tasks.iter().any(is_task_news) || inventory::is_news(state, report))
 }
 
@@ -73,7 +73,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
         for name in inventory::take_report(state, report) {
             let waiting = volumes::tasks(state, &name).filter(|task| task.node == report.node && task.claim.is_some());
             waiting.map(|task| task.id).collect::<Vec<_>>().into_iter().for_each(|task| lose(state, task));
-            // It is never refused.
+            // This change is never rejected.
             let _ = moves::change(state, &name, VolumeChange::Remove { node: report.node });
         }
     }
@@ -92,7 +92,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
         if has_ended {
             task.ended_at = Some(now);
         }
-        // Its container was made: its volumes are there.
+        // Its container was created, so its volumes exist.
         let begins = task.status.phase < Phase::Running && status.phase >= Phase::Running && status.container.is_some();
         let is_unconfirmed = task.claim.as_ref().is_some_and(|claim| !claim.confirmed);
         let before = std::mem::replace(&mut task.status, status.clone());
@@ -112,7 +112,7 @@ pub(super) fn take_report(state: &mut State, report: &Report) -> bool {
     any
 }
 
-/// Of two first tasks with one volume, the one whose container is reported first starts.
+/// If two first tasks claim one volume, the one whose container is reported first gets to start.
 fn confirm_or_stop(state: &mut State, id: TaskId, report: &Report) {
     let Some(task) = state.tasks.get(&id).filter(|task| task.is_active()) else { return };
     if !inventory::is_misplaced(state, task) {
@@ -122,7 +122,7 @@ fn confirm_or_stop(state: &mut State, id: TaskId, report: &Report) {
     }
 }
 
-/// Applies one change of a plan if it still fits. A plan is made from a snapshot, and the world may have moved since.
+/// Applies one change of a plan if it is still valid. Plans are computed from a snapshot, which may be stale.
 pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bool {
     match change {
         Change::StartTask { start } => start_task(state, start, None, loads),
@@ -221,7 +221,7 @@ pub(super) fn commit(state: &mut State, change: Change, loads: &mut Loads) -> bo
     }
 }
 
-/// The request that a task is stopped for: that of the service, unless the node is drained of what would else stay.
+/// The request that a task is stopped for: the service's, unless the task is stopped only because its node is drained.
 fn cause_of_stop(state: &State, task: &Task) -> Option<RequestId> {
     let service = state.services.get(&task.service);
     let stays = service.is_some_and(|service| !service.removing && service.version == task.spec_version);
@@ -232,7 +232,7 @@ fn cause_of_stop(state: &State, task: &Task) -> Option<RequestId> {
     }
 }
 
-/// What the nodes' tasks take, for one plan: to start many tasks on one node costs no more for each than to start one.
+/// Per-node load cached for one plan, so that each task start costs constant time.
 #[derive(Default)]
 pub(super) struct Loads(BTreeMap<NodeId, Load>);
 
@@ -247,13 +247,13 @@ impl Loads {
         })
     }
 
-    /// A task is gone: its node is looked at again.
+    /// Invalidates the cache after a task is removed.
     fn forget(&mut self) {
         self.0.clear();
     }
 }
 
-/// The task before a held one has ended.
+/// Starts a held task whose predecessor has stopped.
 fn launch_task(state: &mut State, id: TaskId) -> bool {
     let Some(task) = state.tasks.get(&id).filter(|task| task.held && task.is_active()) else { return false };
     if state.services.get(&task.service).is_some_and(|service| moves::moving(state, service, task.slot).is_some()) {
@@ -274,7 +274,7 @@ fn start_task(state: &mut State, start: NewTask, instead_of: Option<TaskId>, loa
     if service.removing || service.waits || service.version != start.version || state.tasks.contains_key(&start.id) {
         return false;
     }
-    // Another leader's plan may have come first.
+    // Another leader's plan may have been committed first.
     if service.spec.mode.is_job()
         && (jobs::has_succeeded(state, &start.service, service, start.slot)
             || (instead_of.is_none() && !jobs::has_room(state, &start.service, service, start.slot)))

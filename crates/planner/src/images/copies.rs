@@ -10,7 +10,7 @@ use stack_model::{Availability, Digest, ManifestSummary, NodeId, Readiness, Time
 use super::{StoredManifest, is_mirrored, is_shipped, path_of_name, user};
 use crate::state::State;
 
-/// The time in which a host restarts.
+/// The time allowed for a host to restart.
 pub const RESTART: Duration = Duration::from_secs(60);
 
 /// The manifests that no other registry has, each with its repository.
@@ -20,7 +20,8 @@ pub fn own(state: &State) -> impl Iterator<Item = (&String, &Digest, &StoredMani
     })
 }
 
-/// The images with a tag or a service whose only copy is on a node, for people. Without a node: those of services that have no copy.
+/// Describes the tagged or in-use images whose only copy is on a node. Without a node, the in-use images that have no
+/// copy.
 #[must_use]
 pub fn needed_only_on(state: &State, node: Option<NodeId>) -> BTreeSet<String> {
     let name = |(name, digest, _): (&String, &Digest, &StoredManifest)| {
@@ -41,7 +42,7 @@ pub fn needed_only_on(state: &State, node: Option<NodeId>) -> BTreeSet<String> {
     own(state).filter(|(.., stored)| stored.holders.iter().eq(node.iter())).filter_map(name).collect()
 }
 
-/// The copies that hosts are to make, with their sizes in bytes.
+/// The copies that hosts have yet to make, with their sizes in bytes.
 pub fn unfinished(state: &State) -> impl Iterator<Item = ((Digest, NodeId), u64)> {
     state.images.manifests.iter().flat_map(|(digest, stored)| {
         let missing = stored.keepers.iter().filter(|node| !stored.holders.contains(*node));
@@ -49,7 +50,7 @@ pub fn unfinished(state: &State) -> impl Iterator<Item = ((Digest, NodeId), u64)
     })
 }
 
-/// Whether a host can be asked to keep copies.
+/// Whether a host is eligible to store copies.
 fn takes(node: &stack_model::Node) -> bool {
     node.availability != Availability::Drain && node.description.protocol >= stack_model::node::KEEPS_IMAGES
 }
@@ -61,12 +62,12 @@ pub fn possible_copies(state: &State, copies: usize) -> usize {
     copies.min(able).max(1)
 }
 
-/// The hosts that shall keep each manifest, where that changes: `copies` of them, or all if there are fewer.
+/// The new keepers of each manifest whose placement changes: `copies` hosts, or all if there are fewer.
 ///
-/// A host that has a copy keeps it until enough others have one. A host that has just gone down may only restart: its copies count
-/// for [`RESTART`]. The copy of a host that is down for longer is kept for its return if there is no other.
+/// A host keeps its copy until enough others have one. A host that has just gone down may only be restarting, so its
+/// copies count for [`RESTART`]. After that, its copy is kept for its return only if there is no other.
 ///
-/// `stalled`: copies that take too long, for example on a full disk. One more host is asked for each.
+/// `stalled` lists copies that take too long, for example because of a full disk. One extra host is chosen for each.
 #[must_use]
 pub fn place(
     state: &State,
@@ -93,16 +94,16 @@ pub fn place(
         let extra =
             stored.keepers.iter().filter(|node| lacks_copies && stalled.contains(&(digest.clone(), **node))).count();
         let wanted = (copies.max(1) + extra).min(chosen.len());
-        // Those that have it, then those that are getting it, then by chance, so that hosts share the load.
+        // Prefer hosts that have it, then those fetching it, then a hash order that spreads the load.
         chosen.sort_by_key(|node| (!has(node), !stored.keepers.contains(node), share(digest, *node)));
         chosen.truncate(wanted);
         let mut keepers: BTreeSet<NodeId> = chosen.into_iter().collect();
-        // A copy of a host that is down is no reason to give up another one.
+        // A copy on a host that is down does not justify dropping another one.
         let is_up = |node: &NodeId| up.iter().any(|other| other.id == *node);
         if keepers.is_empty() || !keepers.iter().all(|node| has(node) && is_up(node)) {
             keepers.extend(stored.holders.iter().filter(|node| state.nodes.contains_key(*node)));
         }
-        // Whether they can give their copies to others is not known yet.
+        // Keep pending hosts: it is not yet known whether they can replicate their copies.
         keepers.extend(stored.holders.iter().filter(|node| state.is_pending(**node)));
         if !keepers.is_empty() && !keepers.iter().eq(stored.keepers.iter()) {
             changes.insert(digest.clone(), keepers);
@@ -111,14 +112,14 @@ pub fn place(
     changes
 }
 
-/// A number that differs for each pair, and is the same everywhere.
+/// A deterministic hash of a digest and a node.
 fn share(digest: &Digest, node: NodeId) -> u64 {
     let text = format!("{node}{digest}");
-    // FNV-1a: quick, and even enough.
+    // FNV-1a: fast and uniform enough.
     text.bytes().fold(0xCBF2_9CE4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01B3))
 }
 
-/// After a restore the copies may be elsewhere. Each host reports its own at once.
+/// Clears the holders after a restore, because copies may have moved. Each host then reports its own immediately.
 pub(crate) fn forget_holders(state: &mut State) {
     for digest in state.images.manifests.keys().cloned().collect::<Vec<_>>() {
         if let Some(stored) = state.images.manifests.get_mut(&digest) {
@@ -146,7 +147,7 @@ pub(crate) fn set_keepers(state: &mut State, copies: BTreeMap<Digest, BTreeSet<N
     any
 }
 
-/// The manifests that a host shall have copies of. It gives none up before a keeper has it.
+/// The manifests that a host should have copies of. It drops none until a keeper has it.
 #[must_use]
 pub fn copies_of(state: &State, node: NodeId) -> BTreeMap<Digest, Arc<ManifestSummary>> {
     let is_kept = |stored: &StoredManifest| {

@@ -1,4 +1,4 @@
-//! Pure. The addresses that hosts got after the backup that the state was restored from.
+//! Pure. Adopts the addresses that were allocated after the restored backup was taken.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::state::State;
 /// More networks than a cluster creates between two backups.
 const SKIPPED_VNIS: u32 = 4096;
 
-/// Numbers are given out in order, so the next ones are those that hosts may already use.
+/// Skips ahead in each allocator. Numbers are allocated in order, so hosts may already be using the next ones.
 pub(crate) fn skip_ahead(state: &mut State) {
     let highest = state.networks.values().map(|network| network.vni).fold(state.last_vni.max(FIRST_VNI), u32::max);
     state.last_vni = FIRST_VNI + (highest - FIRST_VNI + SKIPPED_VNIS) % VNIS;
@@ -32,8 +32,8 @@ impl Network {
     }
 }
 
-/// Puts a running task, its host and its service on a network with the addresses that they have. `None`: the state has given the
-/// network or an address to another owner. It may then be partly changed, so the caller passes a copy.
+/// Attaches a running task, its host and its service to a network with their existing addresses. Returns `None` if the
+/// network or an address now has another owner. The state may then be partly changed, so the caller passes a copy.
 pub(crate) fn join(
     state: &mut State,
     task: &Task,
@@ -49,7 +49,7 @@ pub(crate) fn join(
     }
     let has_service = state.services.get(&task.service)?.task_spec.networks.contains_key(name);
     let network = state.networks.get_mut(name).filter(|network| network.id == assigned.id)?;
-    // It is the gateway of the host's containers.
+    // The host's address is its containers' gateway.
     let gateway = network.number_of(assigned.addresses.first()?.addr())?;
     if network.hosts.get(&task.node) != Some(&gateway) {
         network.take_number(gateway)?;
@@ -87,7 +87,7 @@ fn recreate(state: &State, stack: &StackName, name: &str, assigned: &AssignedNet
         mtu: assigned.mtu,
         ipv6: has(true),
         without_ipv4: !has(false),
-        // With another name it may be external. The label lets the next deploy take it over if it is not.
+        // A network with a custom name may be external. If it is not, the label lets the next deploy adopt it.
         labels: [(NAMESPACE.to_owned(), stack.to_string())].into(),
         ..NetworkSpec::default()
     };

@@ -15,7 +15,7 @@ fn version(number: u32) -> Service {
 }
 
 #[test]
-fn a_proposal_that_is_in_the_log_twice_is_carried_out_once_and_answered_alike() {
+fn a_duplicate_proposal_is_applied_once_with_the_same_result() {
     let mut cluster = Cluster::of_nodes(1);
     let create = || Command::PutStack {
         spec: Box::new(stack("app", [("web", version(1))])),
@@ -29,7 +29,7 @@ fn a_proposal_that_is_in_the_log_twice_is_carried_out_once_and_answered_alike() 
     let first = entry(&cluster, 7);
     let answer = apply(&mut cluster.state, first, create());
     assert!(answer.as_ref().is_ok_and(|applied| applied.changed), "{answer:?}");
-    // A controller that starts anew knows it too.
+    // Deduplication also survives a controller restart.
     let written = serde_json::to_string(&cluster.state).expect("the state can be written");
     cluster.state = serde_json::from_str(&written).expect("the state can be read");
     let stacks = cluster.state.stacks.clone();
@@ -53,17 +53,17 @@ fn deployed_from(origin: Origin) -> Cluster {
 }
 
 #[test]
-fn a_project_does_not_end_the_services_of_another_one_whose_folder_has_the_same_name() {
+fn a_project_cannot_replace_another_with_the_same_folder_name() {
     let cluster = deployed_from(place("/home/ann/app", true));
     let other = stack("app", [("web", service("httpd:2"))]);
     let refused = origin::judge(&cluster.state, &other, &place("/srv/other/app", true)).expect_err("another project");
     assert_eq!(
         refused.to_string(),
-        "stack `app` was deployed from laptop:/home/ann/app, and this deploy comes from laptop:/srv/other/app: \
-         it would end its services `db`, `web`"
+        "stack `app` was deployed from laptop:/home/ann/app, but this deploy comes from laptop:/srv/other/app: \
+         it would remove or replace its services `db`, `web`"
     );
     assert!(refused.hint().is_some_and(|hint| hint.contains("--name") && hint.contains("--prune")));
-    // The same place, a name that was given, and a file that ends nothing are taken at their word.
+    // The same origin, an explicit name, and a file that removes nothing are all accepted.
     assert_eq!(origin::judge(&cluster.state, &other, &place("/home/ann/app", true)), Ok(()));
     assert_eq!(origin::judge(&cluster.state, &other, &place("/srv/other/app", false)), Ok(()));
     let more = stack("app", [("db", service("postgres:17")), ("web", service("nginx:2")), ("x", service("x"))]);
@@ -83,7 +83,7 @@ fn checkouts_of_one_repository_are_one_project_wherever_they_are() {
 }
 
 #[test]
-fn a_deploy_of_what_runs_since_a_rollback_is_done() {
+fn deploying_the_rolled_back_spec_completes_at_once() {
     let mut cluster = Cluster::of_nodes(2);
     let web = |number| version(number).on_failure(FailureAction::Rollback);
     cluster.deploy(stack("app", [("web", web(1))]));
@@ -101,7 +101,7 @@ fn a_deploy_of_what_runs_since_a_rollback_is_done() {
 }
 
 #[test]
-fn services_on_different_hosts_may_publish_one_port_of_the_host() {
+fn services_on_different_hosts_may_publish_the_same_host_port() {
     let mut cluster = Cluster::of_nodes(2);
     let pinned = |zone: &str| version(1).publish_on_host(80, 9090).only_where("node.labels.zone", zone);
     cluster.label(1, "zone", "a");
@@ -114,7 +114,7 @@ fn services_on_different_hosts_may_publish_one_port_of_the_host() {
 }
 
 #[test]
-fn the_next_batch_waits_until_the_last_one_was_watched() {
+fn the_next_batch_waits_for_the_monitor_period() {
     let mut cluster = Cluster::of_nodes(3);
     let web = |number| version(number).replicas(3).monitor(5_000).on_failure(FailureAction::Rollback);
     cluster.deploy(stack("app", [("web", web(1))]));
@@ -129,7 +129,7 @@ fn the_next_batch_waits_until_the_last_one_was_watched() {
     cluster.pass(4_999);
     cluster.settle();
     assert_eq!(new(&cluster).len(), 1, "a second one would come too early");
-    // It dies a second time within that time: the others were never touched.
+    // It crashes again within the monitor period; the other tasks are untouched.
     let task = new(&cluster)[0].id;
     cluster.say(task, |status| status.restarts = 1);
     cluster.settle_over_time();

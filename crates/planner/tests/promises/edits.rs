@@ -28,7 +28,7 @@ fn edit_api(cluster: &Cluster, spec: StackSpec, force: bool) -> Command {
 }
 
 #[test]
-fn an_edit_does_not_repeat_the_failed_update_of_a_neighbour() {
+fn an_edit_does_not_retry_the_failed_update_of_another_service() {
     let mut cluster = running(1, app("web:1", 1));
     cluster.deploy(app("web:2", 1));
     cluster.settle();
@@ -44,7 +44,7 @@ fn an_edit_does_not_repeat_the_failed_update_of_a_neighbour() {
 }
 
 #[test]
-fn each_change_of_a_service_has_a_stamp_and_a_rollout_its_end() {
+fn service_changes_are_stamped_and_rollout_ends_are_recorded() {
     let mut cluster = running(1, app("web:1", 1));
     let record = |cluster: &Cluster| cluster.service("app/api").record.clone().unwrap();
     let (first, task) = (record(&cluster), cluster.active("app/api")[0].id);
@@ -83,7 +83,7 @@ fn a_paused_node_keeps_its_tasks_and_gets_no_new_ones() {
 }
 
 #[test]
-fn roles_change_but_one_controller_stays() {
+fn roles_change_but_the_last_controller_cannot_be_demoted() {
     let mut cluster = Cluster::of_nodes(2);
     let expected_revision = Some(cluster.state.nodes[&node(2)].stamp.revision);
     for (number, raft_id) in [(1, Some(7)), (2, Some(8)), (2, None)] {

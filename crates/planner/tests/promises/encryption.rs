@@ -1,4 +1,4 @@
-//! What the planner promises of encrypted networks, one example each.
+//! Planner guarantees for encrypted networks, one example each.
 
 use stack_model::spec::{NetworkAttachment, NetworkSpec};
 use stack_model::{NodeEncryption, Readiness, StackSpec, TunnelKey};
@@ -30,7 +30,7 @@ fn secret_stack(replicas: u32) -> StackSpec {
     stack
 }
 
-/// Three nodes that can, with two tasks on an encrypted network on the first two.
+/// Three nodes that support encryption, with two tasks on an encrypted network on the first two.
 fn cluster() -> Cluster {
     let mut cluster = Cluster::of_nodes(3);
     for number in 1..=3 {
@@ -50,10 +50,10 @@ fn acknowledge(cluster: &mut Cluster, number: u64) {
 }
 
 #[test]
-fn a_new_key_is_acknowledged_by_all_who_need_it() {
+fn a_new_key_is_acknowledged_by_all_peers() {
     let mut cluster = cluster();
     assert_eq!(acknowledged_announcement(&cluster.state, node(1)), 1);
-    // Whoever is on no encrypted network waits for nobody.
+    // A node without encrypted networks needs no acknowledgements.
     announce(&mut cluster, 3, 2, &["key-3", "key-new"]);
     assert_eq!(acknowledged_announcement(&cluster.state, node(3)), 2);
 
@@ -66,7 +66,7 @@ fn a_new_key_is_acknowledged_by_all_who_need_it() {
     assert!(!is_acknowledgement_awaited(&cluster.state, node(3), cluster.state.revision), "it sends nothing there");
     acknowledge(&mut cluster, 2);
     assert_eq!(acknowledged_announcement(&cluster.state, node(1)), 2);
-    // Whoever comes later must say so, too.
+    // A peer that joins later must also acknowledge.
     cluster.deploy(secret_stack(3));
     cluster.decide();
     assert!(cluster.state.networks["app_secret"].hosts.contains_key(&node(3)));
@@ -76,7 +76,7 @@ fn a_new_key_is_acknowledged_by_all_who_need_it() {
 }
 
 #[test]
-fn who_is_not_heard_is_not_waited_for() {
+fn a_down_peer_is_not_waited_for() {
     let mut cluster = cluster();
     announce(&mut cluster, 1, 2, &["key-1", "key-new"]);
     cluster.set_readiness(2, Readiness::Down);
@@ -86,7 +86,7 @@ fn who_is_not_heard_is_not_waited_for() {
 }
 
 #[test]
-fn a_node_that_cannot_gets_no_task_and_the_reason_is_said() {
+fn a_node_without_encryption_gets_no_task_and_the_reason_is_reported() {
     let mut cluster = cluster();
     let unable = Some("no TUN".to_owned());
     describe(&mut cluster, 3, Some(NodeEncryption { unable, ..NodeEncryption::default() }));
@@ -99,16 +99,16 @@ fn a_node_that_cannot_gets_no_task_and_the_reason_is_said() {
     cluster.deploy(secret_stack(7));
     let plan = cluster.decide();
     let reasons = format!("{:?} {:?}", plan, cluster.state.services);
-    assert!(reasons.contains("cannot be on its encrypted networks (no TUN)"), "{reasons}");
-    assert!(reasons.contains("it has not reported its support yet"), "{reasons}");
-    // As soon as it can, it does.
+    assert!(reasons.contains("cannot join its encrypted networks (no TUN)"), "{reasons}");
+    assert!(reasons.contains("it has not reported encryption support yet"), "{reasons}");
+    // It gets a task as soon as it announces a key.
     announce(&mut cluster, 3, 1, &["key-3"]);
     cluster.settle_over_time();
     assert_eq!(cluster.state.tasks.values().filter(|task| task.is_active() && task.node == node(3)).count(), 1);
 }
 
 #[test]
-fn what_says_nothing_is_as_the_cluster_is_and_keys_are_told_on_encrypted_networks_alone() {
+fn networks_use_the_cluster_default_and_only_encrypted_ones_carry_keys() {
     let mut cluster = cluster();
     let made = |cluster: &mut Cluster, name: &str, encrypted: Option<bool>| {
         let spec = NetworkSpec { encrypted, ..NetworkSpec::default() };
@@ -133,7 +133,7 @@ fn what_says_nothing_is_as_the_cluster_is_and_keys_are_told_on_encrypted_network
 }
 
 #[test]
-fn whether_a_network_is_encrypted_changes_only_while_nobody_is_on_it() {
+fn encryption_changes_only_while_the_network_is_empty() {
     let mut cluster = cluster();
     let mut changed = secret_stack(2);
     changed.networks.get_mut("secret").expect("the network").encrypted = Some(false);

@@ -1,4 +1,4 @@
-//! Events tell the differences of two states.
+//! Events describe the differences between two states.
 
 use stack_model::event::EventKind;
 use stack_model::{Availability, Phase, Readiness};
@@ -6,13 +6,13 @@ use stack_planner::{Command, State, events};
 use stack_testkit::cluster::Cluster;
 use stack_testkit::specs::{service, stack, stack_name};
 
-/// The events since a state, as people read them.
+/// The formatted events since a state.
 fn told(cluster: &Cluster, before: &State) -> Vec<String> {
     events::between(before, &cluster.state).into_iter().map(|event| event.kind.to_string()).collect()
 }
 
 #[test]
-fn the_life_of_a_stack_is_told() {
+fn the_stack_lifecycle_emits_events() {
     let mut cluster = Cluster::of_nodes(1);
     let before = cluster.state.clone();
     cluster.deploy(stack("app", [("web", service("web:1"))]));
@@ -52,7 +52,7 @@ fn the_life_of_a_stack_is_told() {
 }
 
 #[test]
-fn nodes_come_and_go() {
+fn node_changes_emit_events() {
     let mut cluster = Cluster::of_nodes(1);
     let before = cluster.state.clone();
     cluster.join(2, 1, 1);
@@ -61,7 +61,7 @@ fn nodes_come_and_go() {
     cluster.set_readiness(2, Readiness::Down);
     cluster.set_availability(2, Availability::Drain);
     cluster.label(2, "zone", "a");
-    assert_eq!(told(&cluster, &before), ["node node-2 is down", "node node-2 drained", "node node-2 has other labels"]);
+    assert_eq!(told(&cluster, &before), ["node node-2 is down", "node node-2 drained", "node node-2 labels changed"]);
     let before = cluster.state.clone();
     cluster.must(Command::RemoveNode { id: stack_testkit::cluster::node(2), force: false });
     assert_eq!(told(&cluster, &before), ["node node-2 removed"]);

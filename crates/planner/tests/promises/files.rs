@@ -40,7 +40,7 @@ fn told(cluster: &Cluster, task: &Task) -> Vec<ContentId> {
 }
 
 #[test]
-fn only_a_host_that_runs_a_task_with_the_secret_is_told_it() {
+fn only_hosts_with_a_task_that_uses_a_secret_receive_it() {
     let mut cluster = Cluster::of_nodes(3);
     deploy(&mut cluster, with_secret("one"));
     cluster.settle_over_time();
@@ -51,26 +51,26 @@ fn only_a_host_that_runs_a_task_with_the_secret_is_told_it() {
         let contents: Vec<ContentId> = assignment(&cluster.state, *node).contents.into_keys().collect();
         assert_eq!(contents, expected, "{node}");
     }
-    // What is shown of the stack does not have it.
+    // The stack's spec does not contain the secret.
     let shown = serde_json::to_string(&*cluster.state.stacks.values().next().unwrap().spec).unwrap();
     assert!(!shown.contains(&serde_json::to_string(&Content(b"one".to_vec())).unwrap()));
 }
 
 #[test]
-fn another_content_replaces_the_tasks_that_use_it_and_the_old_one_is_dropped_with_the_last_of_them() {
+fn new_content_replaces_tasks_and_old_content_is_dropped_with_the_last_one() {
     let mut cluster = Cluster::of_nodes(1);
     deploy(&mut cluster, with_secret("one"));
     cluster.settle_over_time();
     let (web, plain) = (cluster.active("app/web").remove(0), cluster.active("app/plain").remove(0));
     deploy(&mut cluster, with_secret("two"));
-    // Until it is replaced the old task has what it was made with.
+    // The old task keeps its original content until it is replaced.
     assert!(told(&cluster, &web).contains(&id("one")));
     cluster.settle_over_time();
     let now = cluster.active("app/web").remove(0);
     assert_ne!(now.id, web.id);
     assert_eq!(cluster.active("app/plain").remove(0).id, plain.id, "it does not use it");
     assert_eq!(told(&cluster, &now), [id("two")]);
-    // The last deploy that worked can come back: what it had is kept for that.
+    // The content of the last working deploy is kept for a rollback.
     assert!(cluster.state.contents.contains_key(&id("one")));
     deploy(&mut cluster, with_secret("three"));
     cluster.settle_over_time();
@@ -93,13 +93,13 @@ fn the_same_deploy_again_changes_nothing() {
     let applied =
         cluster.apply(Command::PutStack { spec: Box::new(spec.clone()), expected_revision: None, contents }).unwrap();
     assert!(!applied.changed);
-    // The content need not be sent again where it is known.
+    // Content that is already stored need not be sent again.
     let again = Command::PutStack { spec: Box::new(spec), expected_revision: None, contents: Contents::new() };
     assert!(!cluster.apply(again).unwrap().changed);
 }
 
 #[test]
-fn a_deploy_without_what_its_secret_holds_is_refused() {
+fn a_deploy_without_secret_content_is_rejected() {
     let mut cluster = Cluster::of_nodes(1);
     let (spec, _) = with_secret("one");
     let refused =
@@ -110,7 +110,7 @@ fn a_deploy_without_what_its_secret_holds_is_refused() {
 }
 
 #[test]
-fn an_external_secret_is_made_by_hand_and_stays_while_a_stack_uses_it() {
+fn an_external_secret_cannot_be_removed_while_a_stack_uses_it() {
     let mut cluster = Cluster::of_nodes(1);
     let (mut spec, _) = with_secret("unused");
     let file = SharedFile { external: true, name: Some("shared".to_owned()), ..SharedFile::default() };

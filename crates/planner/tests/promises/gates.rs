@@ -22,7 +22,7 @@ fn on(condition: DependencyCondition) -> Dependency {
 const HEALTHY: DependencyCondition = DependencyCondition::Healthy;
 
 #[test]
-fn nothing_of_a_service_starts_before_what_it_needs_is_ready() {
+fn a_service_starts_only_after_its_dependency_is_ready() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(app("db:1", "web:1", on(HEALTHY)));
     cluster.turn();
@@ -41,7 +41,7 @@ fn nothing_of_a_service_starts_before_what_it_needs_is_ready() {
 }
 
 #[test]
-fn started_is_enough_where_that_is_asked_for() {
+fn the_started_condition_does_not_wait_for_readiness() {
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(app("db:1", "web:1", Dependency::default()));
     cluster.turn();
@@ -55,7 +55,7 @@ fn started_is_enough_where_that_is_asked_for() {
 }
 
 #[test]
-fn a_job_must_have_ended_well() {
+fn a_job_dependency_must_complete_successfully() {
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(app("job:1", "web:1", on(DependencyCondition::Completed)));
     cluster.turn();
@@ -67,14 +67,14 @@ fn a_job_must_have_ended_well() {
     failed.say_phase(job, Phase::Failed, "exit code 1");
     failed.turn();
     assert!(failed.active("app/web").is_empty());
-    assert_eq!(failed.unplaced("app/web"), "waiting for `db` to end with exit code 0, and it has failed");
+    assert_eq!(failed.unplaced("app/web"), "waiting for `db` to exit with code 0, but it has failed");
     cluster.say_phase(job, Phase::Complete, "");
     cluster.turn();
     assert_eq!(cluster.active("app/web").len(), 2);
 }
 
 #[test]
-fn one_that_is_not_required_is_waited_for_as_long_as_there_is_hope() {
+fn an_optional_dependency_is_awaited_until_it_fails() {
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(app("job:1", "web:1", Dependency { optional: true, ..on(DependencyCondition::Completed) }));
     cluster.turn();
@@ -86,7 +86,7 @@ fn one_that_is_not_required_is_waited_for_as_long_as_there_is_hope() {
 }
 
 #[test]
-fn what_runs_goes_on_when_what_it_needs_goes_away() {
+fn a_running_service_survives_the_loss_of_its_dependency() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(app("db:1", "web:1", on(HEALTHY)));
     cluster.settle_over_time();
@@ -96,12 +96,12 @@ fn what_runs_goes_on_when_what_it_needs_goes_away() {
     cluster.say_phase(web, Phase::Failed, "exit code 1");
     cluster.scale("app/web", 3);
     cluster.turn();
-    // The slot that failed for good stays as it is; the new one is filled though `db` is not ready.
+    // The permanently failed slot is unchanged; the new one is filled although `db` is not ready.
     assert_eq!(cluster.active("app/web").len(), 2);
 }
 
 #[test]
-fn an_update_of_both_comes_in_turn() {
+fn updates_follow_the_dependency_order() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(app("db:1", "web:1", on(HEALTHY)));
     cluster.settle_over_time();
@@ -117,7 +117,7 @@ fn an_update_of_both_comes_in_turn() {
 }
 
 #[test]
-fn a_service_is_replaced_with_the_one_that_it_needs_where_it_says_so_and_only_then() {
+fn a_service_restarts_with_its_dependency_only_if_configured() {
     for restart in [true, false] {
         let mut cluster = Cluster::of_nodes(2);
         let dependency = Dependency { restart, ..on(HEALTHY) };
@@ -130,7 +130,7 @@ fn a_service_is_replaced_with_the_one_that_it_needs_where_it_says_so_and_only_th
         let after = ids(&cluster);
         assert_eq!(after.iter().any(|task| before.contains(task)), !restart);
         assert_eq!(cluster.ready("app/web"), 2);
-        // A deploy of the same again finds nothing to do.
+        // Redeploying the same spec changes nothing.
         assert!(!cluster.deploy(app("db:2", "web:1", dependency)).changed);
         cluster.deploy(app("db:2", "web:1", on(DependencyCondition::Started)));
         cluster.settle_over_time();
@@ -139,7 +139,7 @@ fn a_service_is_replaced_with_the_one_that_it_needs_where_it_says_so_and_only_th
 }
 
 #[test]
-fn a_rollback_has_settings_of_its_own() {
+fn a_rollback_uses_its_own_policy() {
     let mut cluster = Cluster::of_nodes(1);
     let with = |image: &str| {
         let mut spec = stack("app", [("web", service(image).replicas(3))]);

@@ -1,4 +1,4 @@
-//! What the planner promises of containers that belong to no stack and are on attachable networks.
+//! Planner guarantees for standalone containers on attachable networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -50,7 +50,7 @@ fn refusal(cluster: &Cluster, number: u64, guests: &GuestWishes) -> String {
 }
 
 #[test]
-fn a_host_with_a_guest_is_on_the_network_and_off_it_again() {
+fn a_host_joins_and_leaves_a_network_with_its_standalone_container() {
     let mut cluster = with_networks();
     declare(&mut cluster, 1, 1, &wishes("shared", &["one"]));
     declare(&mut cluster, 2, 1, &wishes("shared", &["two"]));
@@ -58,7 +58,7 @@ fn a_host_with_a_guest_is_on_the_network_and_off_it_again() {
     assert!(!assignment(&cluster.state, node(3)).networks.contains_key("shared"));
     let document = network_document(&cluster.state, "shared").expect("the network");
     assert_eq!((document.hosts.len(), document.guests["two"].names.as_slice()), (2, ["two".to_owned()].as_slice()));
-    // The same word again changes nothing, and an older one is not listened to.
+    // A repeated declaration changes nothing, and an older one is ignored.
     let before = cluster.state.networks["shared"].generation;
     assert!(are_as_declared(&cluster.state, node(1), &wishes("shared", &["one"])));
     declare(&mut cluster, 1, 5, &wishes("shared", &[]));
@@ -71,11 +71,11 @@ fn a_host_with_a_guest_is_on_the_network_and_off_it_again() {
     cluster.must(late);
     assert_eq!(on(&cluster, "shared"), BTreeSet::from(["two".to_owned()]));
     assert!(!assignment(&cluster.state, node(1)).networks.contains_key("shared"));
-    // A daemon that was started again begins anew, with what it has.
+    // A restarted daemon starts a new sequence with its current containers.
     let said = Said { life: 8, sequence: 1 };
     cluster.must(Command::DeclareGuests { node: node(1), said, guests: wishes("shared", &["three"]) });
     assert_eq!(on(&cluster, "shared").len(), 2);
-    // A host that is down keeps what it has: its containers may run. One that left does not.
+    // A host that is down keeps its addresses, since its containers may be running. A removed one does not.
     cluster.set_readiness(1, Readiness::Down);
     assert_eq!(on(&cluster, "shared").len(), 2);
     cluster.must(Command::RemoveNode { id: node(1), force: false });
@@ -83,7 +83,7 @@ fn a_host_with_a_guest_is_on_the_network_and_off_it_again() {
 }
 
 #[test]
-fn what_cannot_be_is_refused_with_its_reason_and_the_rest_is_done() {
+fn invalid_attachments_are_rejected_with_a_reason_and_the_rest_succeed() {
     let mut cluster = with_networks();
     let mut all = wishes("shared", &["one"]);
     all.extend(wishes("closed", &["one"]));
@@ -102,7 +102,7 @@ fn what_cannot_be_is_refused_with_its_reason_and_the_rest_is_done() {
     declare(&mut cluster, 2, 1, &fixed([10, 1, 0, 9]));
     let document = network_document(&cluster.state, "shared").expect("the network");
     assert_eq!(document.guests["fixed"].addresses, ["10.1.0.9".parse::<std::net::IpAddr>().expect("an address")]);
-    assert!(refusal(&cluster, 3, &fixed([10, 1, 0, 9])).contains("of another host"));
+    assert!(refusal(&cluster, 3, &fixed([10, 1, 0, 9])).contains("on another host"));
     let other = |address| {
         let mut wishes = fixed(address);
         let wish = wishes.get_mut("shared").and_then(|wanted| wanted.remove("fixed")).expect("the wish");
@@ -111,7 +111,7 @@ fn what_cannot_be_is_refused_with_its_reason_and_the_rest_is_done() {
     assert!(refusal(&cluster, 3, &other([10, 1, 0, 9])).contains("Address already in use"));
     assert!(refusal(&cluster, 3, &other([10, 9, 0, 9])).contains("no configured subnet contains"));
 
-    // Until no address is left for one more, or for its host.
+    // Fill the network until no address is left for another container or its host.
     let names: Vec<String> = (0..20).map(|number| format!("c{number}")).collect();
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     declare(&mut cluster, 3, 1, &wishes("shared", &names));
@@ -120,7 +120,7 @@ fn what_cannot_be_is_refused_with_its_reason_and_the_rest_is_done() {
 }
 
 #[test]
-fn a_network_with_guests_stays_until_they_are_gone() {
+fn a_network_is_kept_while_standalone_containers_are_attached() {
     let mut cluster = with_networks();
     declare(&mut cluster, 1, 1, &wishes("shared", &["one"]));
     let refused = cluster.apply(Command::RemoveNetwork { name: "shared".to_owned() });
@@ -131,7 +131,7 @@ fn a_network_with_guests_stays_until_they_are_gone() {
     declare(&mut cluster, 1, 2, &GuestWishes::new());
     cluster.must(Command::RemoveNetwork { name: "shared".to_owned() });
 
-    // A stack's own network outlives the stack as long as somebody is on it.
+    // A stack's network outlives the stack while containers are attached.
     let mut spec = stack("app", [("web", service("web"))]);
     spec.networks.insert("default".to_owned(), NetworkSpec { attachable: true, ..NetworkSpec::default() });
     cluster.deploy(spec);
@@ -145,10 +145,10 @@ fn a_network_with_guests_stays_until_they_are_gone() {
 }
 
 proptest! {
-    /// Whatever hosts say, in whatever order it comes: after the last word of each host the network has those guests and no
-    /// others, each with addresses of its own, and its hosts are those that have one.
+    /// For any declarations in any order, the network ends up with exactly the containers of each host's latest one,
+    /// with unique addresses, and with only the hosts that have a container.
     #[test]
-    fn the_last_word_of_each_host_counts(
+    fn the_latest_declaration_of_each_host_wins(
         words in prop::collection::vec((1u64..=3, 0u64..6, prop::collection::btree_set(0u8..6, 0..4)), 0..24),
     ) {
         let mut cluster = with_networks();
@@ -178,7 +178,7 @@ proptest! {
             .chain(document.hosts.values().flat_map(|host| &host.addresses)).collect();
         prop_assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len());
         prop_assert_eq!(usize::try_from(network.capacity() - network.free()).unwrap_or(0), all.len());
-        // As it is after it was read from the disk again.
+        // The same holds after a serialization round trip.
         let text = serde_json::to_string(&cluster.state).expect("JSON");
         let read: stack_planner::State = serde_json::from_str(&text).expect("the state");
         prop_assert_eq!(read.networks["shared"].free(), network.free());

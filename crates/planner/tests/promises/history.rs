@@ -1,4 +1,4 @@
-//! The last versions of a stack are kept, within bounds, and can be returned to.
+//! A bounded number of recent stack versions is kept, and can be rolled back to.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,7 @@ fn with_secret(id: &str, holds: &[u8]) -> Command {
 }
 
 #[test]
-fn each_deploy_is_a_version_that_says_who_and_what() {
+fn each_deploy_records_its_author_and_changes() {
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(stack("app", [("web", service("web:1").replicas(2))]));
     let entry = Entry {
@@ -63,7 +63,7 @@ fn each_deploy_is_a_version_that_says_who_and_what() {
 }
 
 #[test]
-fn a_rollback_and_another_one_lead_back() {
+fn a_second_rollback_undoes_the_first() {
     let mut cluster = Cluster::of_nodes(1);
     for image in ["web:1", "web:2", "web:3"] {
         cluster.deploy(stack("app", [("web", service(image))]));
@@ -87,7 +87,7 @@ fn a_rollback_and_another_one_lead_back() {
 }
 
 #[test]
-fn one_service_returns_alone_with_what_it_needs() {
+fn one_service_rolls_back_with_the_resources_it_needs() {
     let mut cluster = Cluster::of_nodes(1);
     let mut old = stack("app", [("web", service("web:1")), ("db", service("db:1"))]);
     old.volumes.insert("data".to_owned(), Default::default());
@@ -103,7 +103,7 @@ fn one_service_returns_alone_with_what_it_needs() {
 }
 
 #[test]
-fn a_secret_stays_as_long_as_a_version_names_it() {
+fn a_secret_is_kept_while_a_version_references_it() {
     let mut cluster = Cluster::of_nodes(1);
     cluster.must(with_secret("a", b"first"));
     cluster.must(with_secret("b", b"second"));
@@ -130,7 +130,7 @@ fn large_versions_are_kept_for_a_shorter_time() {
 }
 
 #[test]
-fn nothing_is_kept_while_a_controller_of_an_earlier_release_is_there() {
+fn no_history_is_kept_while_an_older_controller_is_a_member() {
     let mut cluster = Cluster::of_nodes(1);
     let description = NodeDescription { protocol: 6, ..cluster.state.nodes[&node(1)].description.clone() };
     let address = cluster.state.nodes[&node(1)].address;
@@ -146,7 +146,7 @@ fn nothing_is_kept_while_a_controller_of_an_earlier_release_is_there() {
 }
 
 #[test]
-fn what_is_stopped_keeps_its_size_until_it_is_started_or_deployed() {
+fn a_stopped_service_keeps_its_replica_count() {
     let spec = || stack("app", [("web", service("web:1").replicas(3)), ("job", service("job:1").job(1, 0))]);
     let stop = |stopped| Command::SetStopped { services: [key("app/web")].into(), stopped };
     let mut cluster = Cluster::of_nodes(2);

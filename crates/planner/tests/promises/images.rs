@@ -46,13 +46,13 @@ fn put(repository: &str, tag: Option<&str>, manifest: &str, host: u64) -> Comman
     }
 }
 
-/// Chooses hosts as the leader does. Answers whether anything changed.
+/// Places copies as the leader does. Returns whether anything changed.
 fn choose(cluster: &mut Cluster, copies: usize) -> bool {
     let copies = place(&cluster.state, copies, &Default::default(), cluster.now);
     !copies.is_empty() && cluster.must(Command::PlaceCopies { copies }).changed
 }
 
-/// Each host that is up gets the copies that it shall have, where another one that is up has them, and says so.
+/// Each live host fetches its assigned copies from another live host, and reports them.
 fn hosts_copy(cluster: &mut Cluster) {
     let up: Vec<NodeId> =
         cluster.state.nodes.values().filter(|node| node.readiness == Readiness::Ready).map(|node| node.id).collect();
@@ -102,7 +102,7 @@ fn an_image_is_kept_on_two_hosts_and_survives_the_loss_of_each() {
 }
 
 #[test]
-fn a_drained_host_gives_its_copies_away_first() {
+fn a_drained_host_replicates_its_copies_first() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.must(put(APP, Some("1"), "first", 1));
     let drain = Command::UpdateNode {
@@ -132,7 +132,7 @@ fn the_newest_push_has_the_tag_and_a_restarted_host_changes_nothing() {
 }
 
 #[test]
-fn a_tag_tells_the_build_that_made_its_image() {
+fn a_tag_records_the_build_of_its_image() {
     let mut cluster = Cluster::of_nodes(2);
     let built = |manifest: &str, build: Option<&str>| {
         let Command::PutManifest { mut new } = put(APP, Some("1"), manifest, 1) else { unreachable!() };
@@ -158,7 +158,7 @@ fn a_tag_tells_the_build_that_made_its_image() {
 }
 
 #[test]
-fn a_host_that_builds_may_have_the_images_for_some_time() {
+fn a_build_host_gets_temporary_access_to_images() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.must(put(APP, Some("1"), "first", 1));
     let until = cluster.now + Milliseconds(1000);
@@ -171,7 +171,7 @@ fn a_host_that_builds_may_have_the_images_for_some_time() {
 }
 
 #[test]
-fn an_image_goes_with_its_last_name_unless_a_service_needs_it() {
+fn an_image_is_removed_with_its_last_tag_unless_a_service_needs_it() {
     let mut cluster = Cluster::of_nodes(1);
     for (tag, manifest) in [("1", "first"), ("latest", "first"), ("2", "second")] {
         cluster.must(put(APP, Some(tag), manifest, 1));
@@ -194,7 +194,7 @@ fn an_image_goes_with_its_last_name_unless_a_service_needs_it() {
     assert!(matches!(cluster.apply(remove("3")), Err(Rejected::UnknownImage { .. })));
     assert_eq!(tagged(&cluster.state, APP, "2"), Some(&digest("second")), "a refusal changes nothing");
 
-    // A prune takes what no service needs: at first only what has no tag.
+    // A prune removes what no service needs; without `all`, only untagged images.
     cluster.must(put(APP, None, "third", 1));
     cluster.must(put(APP, Some("4"), "fourth", 1));
     let prune = |cluster: &Cluster, all| Command::PruneImages { before: cluster.now, all };
@@ -233,7 +233,7 @@ fn repositories_have_two_kinds_of_names() {
         assert_eq!(names_of_path(path)[0], name);
         assert_eq!(path_of_name(name), path);
     }
-    // A push gets the first name. Under the second one a prune would take it for a copy.
+    // A push uses the first name. Under the second, a prune would treat it as a mirrored image.
     assert_eq!(names_of_path("docker.io/library/nginx"), ["docker.io/library/nginx", "mirror/docker.io/library/nginx"]);
     assert_eq!(path_of_name("mirror/docker.io/library/nginx"), "docker.io/library/nginx");
     assert_eq!(names_of_path("r.example/my_app")[2], "r.example/my:app", "as earlier releases stored it");
@@ -241,10 +241,10 @@ fn repositories_have_two_kinds_of_names() {
 }
 
 proptest! {
-    /// Whatever goes down, comes back, is drained or removed in any order: the last copy on a host that is up is never given
-    /// up, and in the end there are as many copies as there should be.
+    /// For any order of failures, returns, drains and removals, the last copy on a live host is never dropped, and the
+    /// desired number of copies is eventually reached.
     #[test]
-    fn the_last_copy_is_never_given_up(
+    fn the_last_copy_is_never_dropped(
         steps in prop::collection::vec((0..5u8, 1..6u64, 0..120_000u64), 1..40),
         copies in 1..4usize,
     ) {
@@ -254,7 +254,7 @@ proptest! {
         for (step, host, passed) in steps {
             cluster.now = cluster.now + Milliseconds(passed);
             let id = node(host);
-            // Whoever has the only copy stays: nothing could help then.
+            // Never remove the host with the only copy, since nothing could recover from that.
             let others = holders(&cluster, "first").into_iter().filter(|holder| {
                 *holder != id && cluster.state.nodes.get(holder).is_some_and(|node| node.readiness == Readiness::Ready)
             }).count();

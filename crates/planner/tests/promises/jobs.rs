@@ -10,7 +10,7 @@ fn job(image: &str, completions: u32, at_once: u32) -> StackSpec {
     stack("app", [("job", service(image).job(completions, at_once))])
 }
 
-/// The running tasks of the job succeed. Answers how many did.
+/// Completes the job's running tasks successfully, and returns how many there were.
 fn succeed(cluster: &mut Cluster) -> usize {
     let tasks = cluster.active("app/job");
     for task in &tasks {
@@ -36,7 +36,7 @@ fn each_slot_succeeds_once_and_stays_as_history() {
 }
 
 #[test]
-fn never_more_run_at_once_than_allowed() {
+fn concurrency_never_exceeds_the_limit() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.deploy(job("job:1", 5, 2));
     let mut rounds = Vec::new();
@@ -71,7 +71,7 @@ fn plans_of_two_leaders_neither_exceed_the_limit_nor_repeat_a_run() {
 }
 
 #[test]
-fn a_new_version_runs_again_and_also_one_that_ran_before() {
+fn each_new_version_reruns_even_if_it_ran_before() {
     let mut cluster = Cluster::of_nodes(1);
     for image in ["job:1", "job:2", "job:1"] {
         cluster.deploy(job(image, 2, 0));
@@ -87,7 +87,7 @@ fn a_new_version_runs_again_and_also_one_that_ran_before() {
 }
 
 #[test]
-fn a_new_version_replaces_all_that_runs_at_once() {
+fn a_new_version_replaces_all_running_tasks_at_once() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(job("job:1", 4, 0));
     cluster.settle();
@@ -119,7 +119,7 @@ fn an_unfinished_run_is_repeated_elsewhere_and_a_finished_one_is_not() {
 }
 
 #[test]
-fn a_drained_node_gives_its_runs_to_others() {
+fn jobs_on_a_drained_node_move_to_other_nodes() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(job("job:1", 2, 0));
     cluster.settle();
@@ -129,7 +129,7 @@ fn a_drained_node_gives_its_runs_to_others() {
 }
 
 #[test]
-fn a_spent_restart_policy_is_a_failure_that_the_others_survive() {
+fn an_exhausted_restart_policy_fails_only_its_slot() {
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(job("job:1", 3, 1));
     cluster.settle();
@@ -163,7 +163,7 @@ fn a_global_job_runs_once_on_each_node_also_on_new_ones() {
 }
 
 #[test]
-fn what_needs_a_job_waits_for_each_new_version_of_it() {
+fn dependents_wait_for_each_new_version_of_a_job() {
     let app = |version: &str| {
         let mut spec = stack("app", [("job", service(version).job(2, 1)), ("web", service(version))]);
         let web = spec.services.get_mut(&"web".parse().unwrap()).unwrap();
@@ -185,7 +185,7 @@ fn what_needs_a_job_waits_for_each_new_version_of_it() {
 }
 
 #[test]
-fn tasks_of_the_former_version_count_until_they_have_ended() {
+fn tasks_of_the_previous_version_count_until_they_stop() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(stack("app", [("job", service("web:1").replicas(4))]));
     cluster.settle();

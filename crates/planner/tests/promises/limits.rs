@@ -22,13 +22,10 @@ fn scaled(replicas: u32) -> Command {
 }
 
 #[test]
-fn more_replicas_than_controllers_can_keep_are_refused_with_the_limit() {
+fn too_many_replicas_are_rejected_with_the_limit() {
     let cluster = running(1);
     let refused = check(&cluster.state, &scaled(u32::MAX)).expect_err("too many");
-    assert_eq!(
-        refused.to_string(),
-        "service `app/web`: 4294967295 replicas are more than the 10000 that a service can have"
-    );
+    assert_eq!(refused.to_string(), "service `app/web`: 4294967295 replicas exceed the limit of 10000 per service");
     let spec = Box::new(stack("app", [("web", service("web").replicas(10_001))]));
     let deploy = Command::PutStack { spec, expected_revision: None, contents: Default::default() };
     assert!(matches!(check(&cluster.state, &deploy), Err(Rejected::TooManyReplicas { replicas: 10_001, .. })));
@@ -50,9 +47,9 @@ fn many_replicas_of_a_long_spec_are_refused() {
 }
 
 #[test]
-fn a_state_that_has_a_huge_number_can_be_planned_and_mended() {
+fn a_state_with_a_huge_replica_count_can_be_planned_and_repaired() {
     let mut cluster = running(1);
-    // As an earlier release took it.
+    // Bypass the check, as an older release did.
     cluster.must(scaled(u32::MAX));
     let plan = cluster.decide();
     assert!(plan.is_empty());
@@ -65,7 +62,7 @@ fn a_state_that_has_a_huge_number_can_be_planned_and_mended() {
 }
 
 #[test]
-fn labels_and_registries_are_lines_of_text_of_a_sensible_length() {
+fn labels_and_registry_names_are_single_lines_of_limited_length() {
     let cluster = running(1);
     let label = |key: &str, value: Option<&str>| {
         let labels = BTreeMap::from([(key.to_owned(), value.map(str::to_owned))]);
@@ -96,7 +93,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_number_of_a_service_makes_a_plan_large(
+    fn no_numeric_setting_makes_a_plan_large(
         replicas in prop_oneof![0..5_u32, Just(u32::MAX), any::<u32>()],
         parallelism in any::<u32>(),
         memory in any::<u64>(),
@@ -115,7 +112,7 @@ proptest! {
             .with(|spec| spec.placement.max_replicas_per_node = limit);
         let spec = Box::new(stack("app", [("web", web)]));
         let deploy = Command::PutStack { spec, expected_revision: None, contents: Default::default() };
-        // Refused or not, as an entry that is in a log it ends nothing.
+        // Whether or not the check rejects it, applying it from the log must not crash.
         if check(&cluster.state, &deploy).is_err() {
             prop_assert!(replicas > ServiceMode::MOST_REPLICAS);
         }

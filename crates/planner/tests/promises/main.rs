@@ -1,4 +1,4 @@
-//! What the planner promises: examples, and rules that hold for whatever happens. One program, so that it is linked once.
+//! Planner guarantees: examples and property tests. One binary, so that it is linked only once.
 
 #![allow(
     clippy::unwrap_used,

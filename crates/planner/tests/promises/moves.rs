@@ -52,7 +52,7 @@ fn next(cluster: &Cluster) -> Vec<VolumeStep> {
     steps(&cluster.state).into_iter().map(|(_, step)| step).collect()
 }
 
-/// The only step is a copy.
+/// Asserts that the only step is a copy, and returns its generation.
 fn copied(cluster: &Cluster) -> u64 {
     match next(cluster).as_slice() {
         [VolumeStep::Copy(moving)] => moving.generation,
@@ -80,7 +80,7 @@ fn a_task_runs_during_the_pre_copy_and_may_be_replaced() {
 }
 
 #[test]
-fn a_task_follows_its_volume_and_the_old_copy_goes_last() {
+fn a_task_follows_its_volume_and_the_old_copy_is_removed_last() {
     let (mut cluster, from, to) = deployed();
     cluster.must(change(VolumeChange::Move { to: node(to) }));
     assert_eq!(next(&cluster), [], "the task still runs");
@@ -116,13 +116,13 @@ fn a_lost_target_gives_the_task_back_to_the_source() {
     assert_eq!((number_of(&cluster), cluster.ready("shop/db")), (from, 1));
     assert!(!cluster.apply(change(VolumeChange::Arrive { generation })).expect("no refusal").changed);
     assert_eq!(next(&cluster), []);
-    // Its copy is outdated, and goes before another move brings a new one.
+    // Its copy is outdated, and is removed before another move creates a new one.
     cluster.set_readiness(to, Readiness::Ready);
     assert_eq!(next(&cluster), [VolumeStep::Clean { node: node(to), generation }]);
 }
 
 #[test]
-fn a_lost_source_is_waited_for_and_a_move_can_be_called_back() {
+fn a_lost_source_is_waited_for_and_a_move_can_be_cancelled() {
     let (mut cluster, from, to) = deployed();
     cluster.must(change(VolumeChange::Move { to: node(to) }));
     cluster.settle_over_time();
@@ -176,7 +176,7 @@ fn a_target_needs_room_for_the_task() {
 }
 
 #[test]
-fn the_volume_of_another_service_is_no_copy() {
+fn the_volume_of_another_service_is_not_a_copy() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.label(1, "runs", "db");
     cluster.label(2, "runs", "worker");
@@ -202,14 +202,14 @@ fn a_waiting_task_starts_where_its_backup_was_restored() {
     cluster.must(settle());
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster), cluster.ready("shop/db")), (to, 1));
-    // The data of the former host stays.
+    // The previous host's data is kept.
     cluster.set_readiness(from, Readiness::Ready);
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster), next(&cluster)), (to, Vec::new()));
 }
 
 #[test]
-fn a_node_that_leaves_ends_its_moves() {
+fn removing_a_node_abandons_its_moves() {
     let (mut cluster, from, to) = deployed();
     cluster.must(change(VolumeChange::Move { to: node(to) }));
     cluster.settle_over_time();
@@ -271,7 +271,7 @@ fn each_replica_keeps_a_volume_of_its_own() {
     cluster.settle_over_time();
     assert_eq!((places(&cluster), cluster.ready("shop/db")), (before.clone(), 3));
 
-    // One replica moves, and the others go on.
+    // One replica moves while the others keep running.
     let second = before[&stack_model::Slot::Replica(2)];
     let to = (1..=3).find(|number| node(*number) != second).expect("another node");
     let moved = |change| Command::ChangeVolume { name: "shop_rows.2".to_owned(), change };

@@ -1,4 +1,4 @@
-//! What the planner promises of the networks between hosts, one example each.
+//! Planner guarantees for overlay networks, one example each.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -56,7 +56,7 @@ fn a_service_without_networks_is_on_the_stacks_default_network() {
 }
 
 #[test]
-fn a_host_name_that_is_made_for_each_task_is_its_own_name_on_the_network() {
+fn a_templated_host_name_is_the_dns_name_of_its_task() {
     let kafka = service("kafka").replicas(2).with(|spec| {
         spec.container.hostname = Some("kafka-{{.Task.Slot}}".to_owned());
     });
@@ -69,7 +69,7 @@ fn a_host_name_that_is_made_for_each_task_is_its_own_name_on_the_network() {
     };
     let (all, before) = names(&cluster);
     assert_eq!(all, BTreeSet::from(["kafka-1".to_owned(), "kafka-2".to_owned()]));
-    // A host of an earlier release would not understand them.
+    // A host on an older release does not support per-task names.
     let older = cluster.state.nodes[&node(2)].clone();
     let description = NodeDescription { protocol: TASK_NAMES - 1, ..older.description };
     cluster.must(Command::DescribeNode { id: node(2), address: older.address, description });
@@ -78,7 +78,7 @@ fn a_host_name_that_is_made_for_each_task_is_its_own_name_on_the_network() {
 }
 
 #[test]
-fn everybody_on_a_network_has_an_address_of_its_own() {
+fn every_member_of_a_network_has_a_unique_address() {
     let cluster = running(3, stack("app", [("web", service("web").replicas(20))]));
     let document = document(&cluster, "app_default");
     let all: Vec<IpAddr> = document
@@ -94,7 +94,7 @@ fn everybody_on_a_network_has_an_address_of_its_own() {
 }
 
 #[test]
-fn networks_have_subnets_and_numbers_of_their_own_and_a_removed_one_gives_its_subnet_back() {
+fn networks_get_unique_subnets_and_vnis_and_release_their_subnet_on_removal() {
     let mut cluster = Cluster::of_nodes(1);
     for name in ["one", "two"] {
         cluster.deploy(stack(name, [("web", service("web"))]));
@@ -110,12 +110,12 @@ fn networks_have_subnets_and_numbers_of_their_own_and_a_removed_one_gives_its_su
     cluster.settle_over_time();
     assert!(!cluster.state.networks.contains_key("one_default"));
     cluster.deploy(stack("three", [("web", service("web"))]));
-    // A number that hosts may still remember is not given to another network soon.
+    // A VNI that hosts may still have cached is not reused soon.
     assert_eq!(of(&cluster, "three_default"), ("10.72.0.0/22".to_owned(), 4099));
 }
 
 #[test]
-fn a_virtual_address_stays_through_rollouts_and_the_death_of_hosts() {
+fn a_vip_survives_rollouts_and_host_failures() {
     let mut cluster = running(3, stack("app", [("web", service("web").replicas(3))]));
     let before = document(&cluster, "app_default").services[&key("app/web")].addresses.clone();
     cluster.deploy(stack("app", [("web", service("web").replicas(2).command(&["v2"]))]));
@@ -143,7 +143,7 @@ fn only_hosts_with_a_task_on_a_network_are_on_it_unless_it_publishes() {
 }
 
 #[test]
-fn a_task_that_serves_ends_only_once_every_host_has_said_that_it_sends_it_nothing_new() {
+fn a_ready_task_stops_only_after_every_host_acknowledges_the_drain() {
     let mut cluster = running(3, stack("app", [("web", service("web").replicas(3))]));
     cluster.must(Command::Scale { replicas: [(key("app/web"), 2)].into() });
     cluster.decide();
@@ -164,7 +164,7 @@ fn a_task_that_serves_ends_only_once_every_host_has_said_that_it_sends_it_nothin
 }
 
 #[test]
-fn a_host_that_does_not_answer_is_not_waited_for_long_and_one_that_is_down_not_at_all() {
+fn draining_times_out_on_a_silent_host_and_skips_a_down_host() {
     let mut cluster = running(3, stack("app", [("web", service("web").replicas(3))]));
     cluster.must(Command::Scale { replicas: [(key("app/web"), 2)].into() });
     let rest = cluster.decide();
@@ -186,7 +186,7 @@ fn a_host_that_does_not_answer_is_not_waited_for_long_and_one_that_is_down_not_a
 }
 
 #[test]
-fn a_task_that_never_served_ends_at_once() {
+fn a_task_that_was_never_ready_stops_without_draining() {
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(stack("app", [("web", service("web").healthcheck())]));
     cluster.decide();
@@ -197,7 +197,7 @@ fn a_task_that_never_served_ends_at_once() {
 }
 
 #[test]
-fn a_network_has_ipv6_where_that_is_asked_for() {
+fn a_network_has_ipv6_if_requested() {
     let spec = with_network(stack("app", [("web", on(service("web"), &["net"]))]), "net", |net| net.ipv6 = true);
     let cluster = running(1, spec);
     let subnets: Vec<String> = cluster.state.networks["app_net"].subnets.iter().map(ToString::to_string).collect();
@@ -210,7 +210,7 @@ fn a_network_has_ipv6_where_that_is_asked_for() {
 }
 
 #[test]
-fn a_network_without_ipv4_has_ipv6_alone() {
+fn a_network_without_ipv4_has_only_ipv6() {
     let app = |given: &str| {
         let spec = stack("app", [("web", on(service("web"), &["net"]))]);
         with_network(spec, "net", |net| {
@@ -225,7 +225,7 @@ fn a_network_without_ipv4_has_ipv6_alone() {
     assert!(addresses.len() == 1 && addresses[0].starts_with("fd"), "{addresses:?}");
     assert_eq!(
         refused(&mut cluster, with_name(app("10.9.0.0/24"), "other")),
-        "network `other_net`: subnet 10.9.0.0/24 is IPv4, and the network has IPv4 disabled: remove one of the two"
+        "network `other_net`: subnet 10.9.0.0/24 is IPv4, but the network has IPv4 disabled: remove one of the two"
     );
     let given = running(1, app("fd00:77::/64"));
     assert_eq!(given.state.networks["app_net"].subnets, ["fd00:77::/64".parse().expect("a subnet")]);
@@ -237,7 +237,7 @@ fn with_name(mut spec: StackSpec, name: &str) -> StackSpec {
 }
 
 #[test]
-fn a_given_subnet_is_taken_unless_it_meets_another() {
+fn an_explicit_subnet_is_accepted_unless_it_overlaps_another() {
     let given = |name: &str, subnet: &str| {
         let spec = stack(name, [("web", on(service("web"), &["net"]))]);
         with_network(spec, "net", |net| net.subnets.push(subnet.parse().expect("a subnet")))
@@ -250,7 +250,7 @@ fn a_given_subnet_is_taken_unless_it_meets_another() {
     );
     assert_eq!(
         refused(&mut cluster, given("other", "10.9.9.9/32")),
-        "network `other_net`: subnet 10.9.9.9/32 has no address for a host and a task: choose a larger one"
+        "network `other_net`: subnet 10.9.9.9/32 is too small for a host and a task: choose a larger one"
     );
     let on_lan = cluster.state.nodes[&node(2)].clone();
     let mut description = on_lan.description.clone();
@@ -273,7 +273,7 @@ fn a_given_subnet_is_taken_unless_it_meets_another() {
 }
 
 #[test]
-fn a_full_network_is_why_a_task_has_no_place() {
+fn a_full_network_is_reported_as_the_scheduling_failure() {
     let spec = |replicas| {
         let spec = stack("app", [("web", on(service("web").replicas(replicas), &["net"]))]);
         with_network(spec, "net", |net| net.subnets.push("192.168.40.0/29".parse().expect("a subnet")))
@@ -289,7 +289,7 @@ fn a_full_network_is_why_a_task_has_no_place() {
 }
 
 #[test]
-fn a_given_address_goes_to_the_only_task_and_from_one_to_the_next() {
+fn a_static_address_passes_from_one_task_to_its_successor() {
     let at = |address: &str, version: &str, replicas| {
         let web = on(service("web").replicas(replicas).command(&[version]), &["net"]).with(|spec| {
             let attachment = spec.networks.get_mut("net").expect("the network");
@@ -307,8 +307,8 @@ fn a_given_address_goes_to_the_only_task_and_from_one_to_the_next() {
     assert_eq!(task.spec.container.command.as_deref(), Some(&["v2".to_owned()][..]));
     assert_eq!(addresses(task, "app_net"), ["192.168.40.5"]);
     for (spec, reason) in [
-        (at("192.168.41.5", "v2", 1), "network `net` has the addresses of 192.168.40.0/24"),
-        (at("192.168.40.5", "v2", 2), "only a service of one replica can have it"),
+        (at("192.168.41.5", "v2", 1), "it is outside the subnets of network `net`: 192.168.40.0/24"),
+        (at("192.168.40.5", "v2", 2), "a static address requires a service with one replica"),
     ] {
         let Rejected::AddressRefused { reason: said, .. } = cluster.refused(spec) else { panic!("refused otherwise") };
         assert_eq!(said, reason);
@@ -357,7 +357,7 @@ fn a_network_of_another_stack_is_not_taken_over() {
 }
 
 #[test]
-fn what_a_network_is_told_of_a_service() {
+fn the_network_document_describes_its_services() {
     let web = on(service("web").publish(80, Some(8080)), &["back", "front"]).with(|spec| {
         spec.endpoint_mode = EndpointMode::Dnsrr;
         spec.networks.insert(
@@ -378,7 +378,7 @@ fn what_a_network_is_told_of_a_service() {
 }
 
 #[test]
-fn a_host_whose_tasks_cannot_be_heard_of_is_sent_nothing_new() {
+fn tasks_on_a_down_host_get_no_new_connections() {
     let mut cluster = running(2, stack("app", [("web", service("web").replicas(2).at_most_per_node(1))]));
     let before = document(&cluster, "app_default").generation;
     cluster.set_readiness(2, Readiness::Down);

@@ -26,13 +26,13 @@ enum Happening {
     Label(u64, bool),
     Join(u64),
     Leave(u64, bool),
-    /// The present plan is kept, to be committed whenever.
+    /// Saves the current plan, to be committed later.
     Plan,
-    /// A plan that was kept is committed, perhaps not for the first time.
+    /// Commits a saved plan, possibly not for the first time.
     Commit(prop::sample::Index),
-    /// The present plan is made and committed.
+    /// Computes and commits the current plan.
     Turn,
-    /// Some task comes to some phase, by what some node says of it.
+    /// A random node reports a random phase for a random task.
     Say {
         task: prop::sample::Index,
         node: u64,
@@ -200,7 +200,7 @@ impl Run {
                 let tasks: Vec<_> = self.state.tasks.values().map(|task| (task.id, task.node)).collect();
                 if !tasks.is_empty() {
                     let (id, home) = *task.get(&tasks);
-                    // Now and then another node says something of a task that is not its own.
+                    // Occasionally a node reports on a task that is not its own.
                     let said_by: NodeId = if by == 1 { node(by) } else { home };
                     let phase = PHASES[usize::from(phase % 9)];
                     let ready = ready && phase == Phase::Running;
@@ -223,13 +223,13 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
     #[test]
-    fn whatever_happens_the_state_stays_in_order(happenings in proptest::collection::vec(happening(), 0..120)) {
+    fn invariants_hold_for_any_command_sequence(happenings in proptest::collection::vec(happening(), 0..120)) {
         let mut run = Run::new();
         let mut replica = run.state.clone();
         for happening in happenings {
             run.happen(happening)?;
         }
-        // The same entries give the same state, also to a controller that starts from a snapshot in the middle.
+        // The same entries give the same state, even on a controller that starts from an intermediate snapshot.
         let middle = run.log.len() / 2;
         for (index, (entry, command)) in run.log.iter().enumerate() {
             if index == middle {
@@ -240,7 +240,7 @@ proptest! {
         }
         prop_assert_eq!(&replica, &run.state);
 
-        // Then nothing happens any more: the planner comes to rest by itself.
+        // Without further input, the planner converges.
         let mut rests = false;
         for _ in 0..300 {
             let plan = run.plan();

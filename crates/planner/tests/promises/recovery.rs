@@ -1,4 +1,4 @@
-//! A state that continues without its former controllers.
+//! A state that continues without its previous controllers.
 
 use stack_model::{NodeId, Timestamp};
 use stack_planner::recovery::go_on_without_controllers;
@@ -6,7 +6,7 @@ use stack_planner::{Command, Entry, apply};
 use stack_testkit::cluster::Cluster;
 
 #[test]
-fn documents_are_newer_than_those_of_the_former_controllers() {
+fn documents_are_newer_than_those_of_the_previous_controllers() {
     let mut state = Cluster::of_nodes(0).state;
     let nodes = [1, 2, 3].map(NodeId::from_bits);
     for (index, id) in nodes.into_iter().enumerate() {
@@ -26,10 +26,10 @@ fn documents_are_newer_than_those_of_the_former_controllers() {
     assert_eq!(state.controllers.keys().copied().collect::<Vec<_>>(), [nodes[1]]);
     assert!(state.generations.values().all(|generation| *generation == state.revision));
     assert!(state.revision > former.revision + 1_000_000_000);
-    // JavaScript reads it without a loss.
+    // The revision fits into a JavaScript number.
     assert!(state.revision < 1 << 53);
 
-    // The same backup a day later, after changes: newer again.
+    // Restoring the same backup a day later, after changes, gives a higher revision again.
     let mut again = former;
     go_on_without_controllers(&mut again, Timestamp(now.0 + 86_400_000), None);
     assert!(again.revision > state.revision + 1_000_000_000);

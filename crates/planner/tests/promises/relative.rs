@@ -1,4 +1,4 @@
-//! Relative mounts bind their task from the first write on. Anonymous volumes keep it on its host during updates.
+//! Relative mounts pin their task from the first write on. Anonymous volumes keep it on its host during updates.
 
 use stack_model::shipping::Shipment;
 use stack_model::{Availability, Phase, Readiness, StackSpec, Task};
@@ -83,7 +83,7 @@ fn services_with_the_same_path_start_on_one_host() {
 }
 
 #[test]
-fn the_heir_of_an_anonymous_volume_waits_on_the_same_host() {
+fn a_successor_with_an_anonymous_volume_waits_on_the_same_host() {
     let (mut cluster, task, _) = deployed(stack("shop", [("web", service("web").start_first())]));
     cluster.say(task.id, |status| {
         status.container = Some("c".to_owned());

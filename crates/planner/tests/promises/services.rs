@@ -1,4 +1,4 @@
-//! What the planner promises, one example each.
+//! Planner guarantees, one example each.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ fn version(number: u32) -> Service {
 // Images
 
 #[test]
-fn an_image_that_is_mounted_is_pinned_and_fetched_as_the_service_s_own() {
+fn a_mounted_image_is_pinned_and_pulled_like_the_service_image() {
     let mounting = |digest: Option<Digest>| {
         version(1).with(move |spec| {
             let image = Image { reference: "registry.example/tools:1".to_owned(), digest };
@@ -92,7 +92,7 @@ fn a_global_service_waits_for_a_node_that_is_down_without_counting_it() {
 }
 
 #[test]
-fn constraints_are_kept_and_named_when_they_cannot_be() {
+fn constraints_are_enforced_and_reported_when_unsatisfiable() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.label(2, "disk", "ssd");
     cluster.deploy(app(version(1).replicas(2).only_where("node.labels.disk", "ssd")));
@@ -108,7 +108,7 @@ fn constraints_are_kept_and_named_when_they_cannot_be() {
 }
 
 #[test]
-fn nodes_are_chosen_by_the_network_that_they_are_in() {
+fn node_ip_constraints_match_subnets() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.deploy(app(version(1).replicas(2).only_where("node.ip", "10.0.0.2/31")));
     cluster.settle();
@@ -131,7 +131,7 @@ fn a_task_moves_when_its_node_no_longer_matches() {
 }
 
 #[test]
-fn reservations_are_kept_and_the_reason_counts_the_nodes() {
+fn reservations_are_enforced_and_the_reason_counts_the_nodes() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.join(3, 4_000, GIB);
     cluster.deploy(app(version(1).replicas(3).reserve_memory(5 * GIB)));
@@ -146,14 +146,14 @@ fn reservations_are_kept_and_the_reason_counts_the_nodes() {
 }
 
 #[test]
-fn a_host_port_is_given_once_on_each_node() {
+fn a_host_port_is_used_once_per_node() {
     let cluster = running(2, version(1).replicas(3).publish_on_host(80, 8080));
     assert_eq!(cluster.spread("app/web"), [1, 1]);
     assert_eq!(cluster.unplaced("app/web"), "no node fits: 2 of 2 nodes have port 8080/tcp taken");
 }
 
 #[test]
-fn a_shared_port_is_no_reason_to_keep_tasks_apart() {
+fn tasks_with_an_ingress_port_can_share_a_node() {
     assert_eq!(running(1, version(1).replicas(3).publish(80, Some(8080))).spread("app/web"), [3]);
 }
 
@@ -164,7 +164,7 @@ fn no_node_gets_more_tasks_than_the_limit() {
     assert_eq!(cluster.unplaced("app/web"), "no node fits: 2 of 2 nodes already run 2 of its tasks");
 }
 
-// Ports of the cluster
+// Published ports
 
 #[test]
 fn two_stacks_cannot_publish_one_port() {
@@ -180,11 +180,11 @@ fn drawn(cluster: &Cluster, service: &str) -> Vec<u16> {
 }
 
 #[test]
-fn a_drawn_port_stays_over_deploys_whatever_else_the_stack_gets() {
+fn an_allocated_port_is_stable_across_deploys() {
     let mut cluster = running(1, version(1).publish(80, None).publish(443, None));
     assert_eq!(drawn(&cluster, "app/web"), [30000, 30001]);
     let web = version(2).publish(443, None).publish(80, None);
-    // Before `web` in the alphabet, and with a number of its own that `web` must not be given anew.
+    // Sorts before `web`, and has an explicit port that must not displace the one allocated to `web`.
     let first = service("first").publish(80, None).publish(81, Some(30002));
     cluster.deploy(stack("app", [("a", first), ("web", web), ("z", service("z").publish(80, None))]));
     assert_eq!(drawn(&cluster, "app/web"), [30001, 30000]);
@@ -193,7 +193,7 @@ fn a_drawn_port_stays_over_deploys_whatever_else_the_stack_gets() {
 }
 
 #[test]
-fn one_port_of_a_range_is_drawn_and_kept() {
+fn one_port_of_a_range_is_allocated_and_kept() {
     let within = |name: &str| service(name).publish_within(80, 8000, 8001);
     let mut cluster = Cluster::of_nodes(1);
     cluster.deploy(stack("app", [("a", within("a")), ("b", service("b").publish(80, Some(8000)))]));
@@ -205,7 +205,7 @@ fn one_port_of_a_range_is_drawn_and_kept() {
 }
 
 #[test]
-fn a_number_that_the_user_wrote_is_not_drawn_for_another_service() {
+fn an_explicit_port_is_not_allocated_to_another_service() {
     let mut cluster = Cluster::of_nodes(1);
     let drawn_first = service("a").publish(80, None);
     cluster.deploy(stack("app", [("a", drawn_first), ("b", service("b").publish(80, Some(30000)))]));
@@ -251,7 +251,7 @@ fn scaling_adds_and_removes_the_highest_slots_and_leaves_the_others_alone() {
 }
 
 #[test]
-fn a_removed_stack_ends_and_vanishes() {
+fn a_removed_stack_stops_and_is_deleted() {
     let mut cluster = running(2, version(1).replicas(3));
     cluster.must(Command::RemoveStack { stack: stack_name("app") });
     cluster.decide();
@@ -262,7 +262,7 @@ fn a_removed_stack_ends_and_vanishes() {
 }
 
 #[test]
-fn a_removed_stack_vanishes_though_one_of_its_nodes_is_down() {
+fn a_removed_stack_is_deleted_even_if_a_node_is_down() {
     let mut cluster = running(2, version(1).replicas(2));
     cluster.set_readiness(2, Readiness::Down);
     cluster.must(Command::RemoveStack { stack: stack_name("app") });
@@ -273,7 +273,7 @@ fn a_removed_stack_vanishes_though_one_of_its_nodes_is_down() {
 // Nodes
 
 #[test]
-fn a_drained_node_gives_its_tasks_away() {
+fn tasks_move_off_a_drained_node() {
     let mut cluster = running(3, version(1).replicas(3));
     cluster.set_availability(1, Availability::Drain);
     cluster.settle();
@@ -308,7 +308,7 @@ fn the_tasks_of_a_lost_node_run_elsewhere_and_stop_there_when_it_returns() {
 }
 
 #[test]
-fn a_lost_node_whose_tasks_have_nowhere_to_go_keeps_them_but_they_do_not_count() {
+fn unmovable_tasks_stay_on_a_lost_node_but_do_not_count_as_ready() {
     let mut cluster = running(2, version(1).replicas(2).at_most_per_node(1));
     cluster.set_readiness(2, Readiness::Down);
     cluster.settle();
@@ -362,7 +362,7 @@ fn a_task_that_ended_by_its_policy_is_not_started_again() {
 }
 
 #[test]
-fn a_rejected_task_is_tried_elsewhere_and_then_again_with_growing_pauses() {
+fn a_rejected_task_is_tried_elsewhere_and_then_retried_with_backoff() {
     let mut cluster = Cluster::of_nodes(2);
     cluster.deploy(app(version(1)));
     let mut pauses = Vec::new();
@@ -383,7 +383,7 @@ fn a_rejected_task_is_tried_elsewhere_and_then_again_with_growing_pauses() {
 
 // Rolling updates
 
-/// Plays an update that goes well, and answers the least number of ready slots and the most tasks that a round started.
+/// Runs a successful update, and returns the minimum number of ready slots and the most tasks started in one round.
 fn least_ready(cluster: &mut Cluster, service: &str) -> (u32, usize) {
     let (mut least, mut most) = (u32::MAX, 0);
     for _ in 0..200 {
@@ -404,7 +404,7 @@ fn least_ready(cluster: &mut Cluster, service: &str) -> (u32, usize) {
 }
 
 #[test]
-fn stop_first_replaces_so_many_at_once() {
+fn stop_first_respects_the_parallelism() {
     for (parallelism, least) in [(1, 5), (2, 4), (0, 0)] {
         let mut cluster = running(3, version(1).replicas(6).parallelism(parallelism));
         cluster.deploy(app(version(2).replicas(6).parallelism(parallelism)));
@@ -416,7 +416,7 @@ fn stop_first_replaces_so_many_at_once() {
 }
 
 #[test]
-fn start_first_never_has_less_than_before() {
+fn start_first_never_reduces_the_ready_count() {
     let mut cluster = running(3, version(1).replicas(4).parallelism(2).start_first());
     cluster.deploy(app(version(2).replicas(4).parallelism(2).start_first()));
     let (least, most) = least_ready(&mut cluster, "app/web");
@@ -499,7 +499,7 @@ fn a_paused_update_still_replaces_the_tasks_of_a_lost_node() {
 }
 
 #[test]
-fn a_paused_update_goes_on_when_only_its_policy_is_deployed_anew() {
+fn a_paused_update_resumes_when_only_its_policy_is_redeployed() {
     let mut cluster = fail_update(FailureAction::Pause);
     cluster.deploy(app(version(2).replicas(3).on_failure(FailureAction::Continue)));
     cluster.settle_over_time();
@@ -507,14 +507,14 @@ fn a_paused_update_goes_on_when_only_its_policy_is_deployed_anew() {
 }
 
 #[test]
-fn a_failed_update_continues_where_that_is_wanted() {
+fn a_failed_update_continues_if_configured() {
     let cluster = fail_update(FailureAction::Continue);
     assert!(cluster.all_run("app/web", "v2"));
     assert_eq!((cluster.ready("app/web"), cluster.status("app/web").failed), (2, 1));
 }
 
 #[test]
-fn a_failed_update_rolls_back_where_that_is_wanted() {
+fn a_failed_update_rolls_back_if_configured() {
     let mut cluster = fail_update(FailureAction::Rollback);
     assert!(cluster.all_run("app/web", "v1"));
     assert_eq!(cluster.ready("app/web"), 3);
@@ -523,14 +523,14 @@ fn a_failed_update_rolls_back_where_that_is_wanted() {
         matches!(&update.state, UpdateState::RolledBack { reason } if reason.contains("exit code 1")),
         "{update:?}"
     );
-    // The same file again is another try, not an unchanged deploy.
+    // Deploying the same file again is a retry, not a no-op.
     assert!(cluster.deploy(app(version(2).replicas(3).on_failure(FailureAction::Rollback))).changed);
     cluster.settle_over_time();
     assert!(cluster.all_run("app/web", "v2"));
 }
 
 #[test]
-fn a_task_that_was_restarted_while_it_is_watched_fails_the_update() {
+fn a_restart_during_the_monitor_period_fails_the_update() {
     let mut cluster = running(1, version(1));
     cluster.deploy(app(version(2)));
     cluster.settle();
@@ -548,10 +548,10 @@ fn a_task_that_was_restarted_while_it_is_watched_fails_the_update() {
     );
 }
 
-// What once was, or would be, stuck
+// Rollouts that must not get stuck
 
 #[test]
-fn a_slot_that_has_no_place_does_not_hold_up_a_rollout() {
+fn an_unschedulable_slot_does_not_block_a_rollout() {
     let mut cluster = running(2, version(1).replicas(3).at_most_per_node(1));
     assert_ne!(cluster.unplaced("app/web"), "");
     cluster.deploy(app(version(2).replicas(3).at_most_per_node(1)));
@@ -561,7 +561,7 @@ fn a_slot_that_has_no_place_does_not_hold_up_a_rollout() {
 }
 
 #[test]
-fn a_rollout_to_what_no_node_can_run_stops_nothing() {
+fn a_rollout_to_an_unschedulable_spec_stops_nothing() {
     let mut cluster = running(3, version(1).replicas(3));
     cluster.deploy(app(version(2).replicas(3).reserve_memory(100 * GIB)));
     cluster.settle_over_time();
@@ -574,7 +574,7 @@ fn a_rollout_to_what_no_node_can_run_stops_nothing() {
 }
 
 #[test]
-fn start_first_makes_room_where_the_old_task_does_not_serve() {
+fn start_first_stops_an_unready_task_to_make_room() {
     let spec = |number| version(number).reserve_memory(5 * GIB).start_first();
     let mut cluster = running(1, spec(1));
     let task = cluster.active("app/web")[0].id;
@@ -587,7 +587,7 @@ fn start_first_makes_room_where_the_old_task_does_not_serve() {
 }
 
 #[test]
-fn a_third_version_deployed_in_the_middle_of_a_start_first_rollout_gets_its_turn() {
+fn a_third_version_deployed_during_a_start_first_rollout_is_rolled_out() {
     let mut cluster = running(1, version(1).start_first());
     cluster.deploy(app(version(2).start_first()));
     cluster.decide();
@@ -599,7 +599,7 @@ fn a_third_version_deployed_in_the_middle_of_a_start_first_rollout_gets_its_turn
 }
 
 #[test]
-fn a_node_lost_in_the_middle_of_a_start_first_rollout_that_turns_stop_first_is_no_dead_end() {
+fn a_rollout_that_switches_to_stop_first_survives_a_lost_node() {
     let mut cluster = running(2, version(1).start_first());
     cluster.deploy(app(version(2).start_first()));
     cluster.decide();
@@ -612,7 +612,7 @@ fn a_node_lost_in_the_middle_of_a_start_first_rollout_that_turns_stop_first_is_n
 }
 
 #[test]
-fn a_start_first_replacement_that_is_rejected_is_tried_with_pauses_and_the_old_one_serves_on() {
+fn a_rejected_start_first_replacement_backs_off_while_the_old_task_serves() {
     let spec = |number| version(number).start_first().on_failure(FailureAction::Continue);
     let mut cluster = running(1, spec(1));
     cluster.deploy(app(spec(2)));
@@ -627,7 +627,7 @@ fn a_start_first_replacement_that_is_rejected_is_tried_with_pauses_and_the_old_o
 }
 
 #[test]
-fn a_start_first_replacement_that_fails_for_good_is_not_made_again() {
+fn a_permanently_failed_start_first_replacement_is_not_recreated() {
     let spec = |number| version(number).start_first().on_failure(FailureAction::Continue);
     let mut cluster = running(1, spec(1));
     cluster.deploy(app(spec(2)));
@@ -666,7 +666,7 @@ fn a_rollback_works_though_the_new_file_dropped_a_volume() {
 }
 
 #[test]
-fn a_rollback_does_not_take_a_port_that_another_stack_has_by_now() {
+fn a_rollback_does_not_take_a_port_that_another_stack_now_uses() {
     let spec = |number: u32, port| version(number).publish(80, Some(port)).on_failure(FailureAction::Rollback);
     let mut cluster = running(1, spec(1, 8080));
     cluster.deploy(app(spec(2, 9090)));
@@ -684,7 +684,7 @@ fn a_rollback_does_not_take_a_port_that_another_stack_has_by_now() {
 }
 
 #[test]
-fn a_rollback_returns_to_the_last_version_that_proved_itself() {
+fn a_rollback_returns_to_the_last_proven_version() {
     let spec = |number| version(number).on_failure(FailureAction::Rollback);
     let mut cluster = running(1, spec(1));
     cluster.deploy(app(spec(2)));
@@ -727,7 +727,7 @@ fn restart(cluster: &mut Cluster, service: &str, before: Option<u64>) -> bool {
 }
 
 #[test]
-fn a_service_that_is_restarted_has_new_tasks_that_run_the_same() {
+fn a_restart_creates_new_tasks_with_the_same_spec() {
     let mut cluster = running(3, version(1).replicas(3));
     let before = ids(&cluster, "app/web");
     assert!(restart(&mut cluster, "app/web", None));
@@ -735,7 +735,7 @@ fn a_service_that_is_restarted_has_new_tasks_that_run_the_same() {
     assert!(cluster.all_run("app/web", "v1"));
     assert_eq!(cluster.ready("app/web"), 3);
     assert!(before.is_disjoint(&ids(&cluster, "app/web")));
-    // A deploy of the same file changes nothing, and one that has just replaced the tasks is enough.
+    // Deploying the same file changes nothing, and a deploy that has just replaced the tasks counts as the restart.
     assert!(!cluster.deploy(app(version(1).replicas(3))).changed);
     let deployed = cluster.deploy(app(version(2).replicas(3))).revision;
     assert!(!restart(&mut cluster, "app/web", Some(deployed)));
@@ -745,7 +745,7 @@ fn a_service_that_is_restarted_has_new_tasks_that_run_the_same() {
 }
 
 #[test]
-fn a_restart_that_fails_returns_to_no_earlier_version() {
+fn a_failed_restart_does_not_roll_back() {
     let web = |number| version(number).on_failure(FailureAction::Rollback);
     let mut cluster = running(2, web(1));
     cluster.deploy(app(web(2)));

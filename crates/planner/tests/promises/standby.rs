@@ -49,7 +49,7 @@ fn target(cluster: &Cluster) -> Option<NodeId> {
     })
 }
 
-/// The nodes whose copies end, and whether they keep the data.
+/// The nodes whose copies are released, and whether they keep the data.
 fn released(cluster: &Cluster) -> Vec<(NodeId, bool)> {
     let release = |step| match step {
         StandbyStep::Release { node, keep_data, .. } => Some((node, keep_data)),
@@ -141,7 +141,7 @@ fn a_copy_leaves_its_host_after_the_next_one_is_complete() {
 }
 
 #[test]
-fn the_removal_of_a_node_counts_what_the_state_has_no_record_of() {
+fn node_removal_accounts_for_unrecorded_volumes() {
     let (mut cluster, home, _) = protected();
     cluster.state.volumes.clear();
     assert_eq!(loss(&cluster.state, node(home)).volumes, VOLUMES);

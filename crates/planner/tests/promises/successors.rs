@@ -32,7 +32,7 @@ fn nothing_is_stopped_before_its_successor_has_its_image() {
     cluster.decide();
     let successor = held(&cluster).pop().expect("a successor that is held");
     assert_eq!(successor.node, old.node, "the node that runs the image comes first");
-    // Its registry does not answer: nothing else happens, however long it takes.
+    // Its registry is unreachable, so nothing else happens however long it takes.
     cluster.say(successor.id, |status| status.phase = Phase::Preparing);
     cluster.pass(600_000);
     assert_eq!(stops(&cluster.decide().changes), 0);
@@ -47,7 +47,7 @@ fn nothing_is_stopped_before_its_successor_has_its_image() {
 }
 
 #[test]
-fn a_successor_whose_predecessor_dies_waits_for_nothing() {
+fn a_held_task_starts_at_once_if_its_predecessor_dies() {
     let mut cluster = running(1, version(1));
     let old = cluster.active("app/web")[0].id;
     cluster.deploy(stack("app", [("web", version(2))]));
@@ -77,7 +77,7 @@ fn a_task_that_cannot_fetch_its_image_moves_to_a_node_that_has_it() {
 }
 
 #[test]
-fn a_task_whose_image_nobody_has_stays_where_it_is() {
+fn a_task_whose_image_is_on_no_node_does_not_move() {
     let mut cluster = Cluster::of_nodes(3);
     cluster.deploy(stack("app", [("web", version(1))]));
     cluster.decide();
@@ -120,7 +120,7 @@ fn a_drained_node_keeps_its_task_until_another_one_is_prepared() {
 }
 
 #[test]
-fn nodes_of_the_first_release_are_told_nothing_that_they_do_not_know() {
+fn nodes_of_the_first_release_get_no_held_tasks() {
     let mut cluster = running(2, version(1));
     for number in 1..=2 {
         let node = cluster.state.nodes[&node(number)].clone();

@@ -58,7 +58,7 @@ fn an_update_a_removal_and_a_deploy_leave_a_task_with_its_data() {
 }
 
 #[test]
-fn a_volume_without_data_on_the_host_keeps_no_task_there() {
+fn a_non_local_volume_does_not_pin_its_task() {
     let shared = [("type", "nfs"), ("device", ":/rows"), ("o", "addr=192.0.2.9")];
     let in_memory = [("type", "tmpfs"), ("device", "tmpfs"), ("o", "size=2m")];
     for options in [shared, in_memory] {
@@ -70,7 +70,7 @@ fn a_volume_without_data_on_the_host_keeps_no_task_there() {
 }
 
 #[test]
-fn with_the_node_its_data_is_given_up() {
+fn removing_a_node_discards_its_data() {
     let (mut cluster, home) = deployed(with_volume(service("db"), &[]));
     cluster.set_readiness(home, Readiness::Down);
     cluster.settle_over_time();
@@ -81,7 +81,7 @@ fn with_the_node_its_data_is_given_up() {
 }
 
 #[test]
-fn a_task_waits_for_the_host_that_has_its_data_until_that_is_given_up() {
+fn a_task_waits_for_the_host_with_its_data_until_that_is_discarded() {
     let (mut cluster, home) = deployed(with_volume(service("db"), &[]));
     let forget = || Command::ForgetVolume { name: "shop_rows".to_owned() };
     let refused = cluster.apply(forget()).expect_err("it is in use");
@@ -91,15 +91,15 @@ fn a_task_waits_for_the_host_that_has_its_data_until_that_is_given_up() {
     assert_eq!((number_of(&cluster, "shop/db"), cluster.ready("shop/db")), (home, 0));
     let reason = cluster.unplaced("shop/db");
     assert!(
-        reason.starts_with(&format!("volume `shop_rows` is on node-{home}, which is down since 1970-01-01")),
+        reason.starts_with(&format!("volume `shop_rows` is on node-{home}, which has been down since 1970-01-01")),
         "{reason}"
     );
     assert!(reason.contains("stack volume restore shop_rows") && reason.contains("stack volume forget shop_rows"));
-    // It boots, and everything is as before.
+    // The host returns, and everything is as before.
     cluster.set_readiness(home, Readiness::Ready);
     cluster.settle_over_time();
     assert_eq!((number_of(&cluster, "shop/db"), cluster.unplaced("shop/db").as_str()), (home, ""));
-    // It never will.
+    // The host never returns.
     cluster.set_readiness(home, Readiness::Down);
     cluster.settle_over_time();
     cluster.must(forget());
@@ -110,7 +110,7 @@ fn a_task_waits_for_the_host_that_has_its_data_until_that_is_given_up() {
 }
 
 #[test]
-fn a_drained_host_keeps_the_task_whose_data_is_there_alone() {
+fn a_drained_host_keeps_a_task_whose_only_data_is_there() {
     let (mut cluster, home) = deployed(with_volume(service("db"), &[]));
     cluster.must(Command::UpdateNode {
         id: node(home),
@@ -145,7 +145,7 @@ fn several_replicas_do_not_wait_for_a_lost_node() {
 }
 
 #[test]
-fn a_task_returns_to_its_files_on_a_host_while_that_has_room() {
+fn a_task_returns_to_its_bind_mounts_while_the_host_has_room() {
     let db = |image: &str| {
         let source = MountSource::Bind {
             path: "/srv/db".to_owned(),
@@ -165,7 +165,7 @@ fn a_task_returns_to_its_files_on_a_host_while_that_has_room() {
     cluster.deploy(db("db:2"));
     cluster.settle_over_time();
     assert_eq!(number_of(&cluster, "shop/db"), home);
-    // It does not wait for a lost host. The files are named.
+    // It does not wait for a lost host, but the abandoned path is reported.
     cluster.set_readiness(home, Readiness::Down);
     let other = home % 3 + 1;
     let left = |cluster: &Cluster| {

@@ -7,52 +7,33 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Numbered files of one directory. Nothing that is written counts as kept before `sync` (its content) and
-/// `sync_directory` (that it exists, or no longer) have returned.
+/// Numbered files in one directory. File content is durable only after `sync` returns, and creation or removal only
+/// after `sync_directory`.
 pub trait Disk: Send + Sync + 'static {
-    /// The numbers of the files that there are, ascending.
-    ///
-    /// # Errors
-    /// The directory cannot be read.
+    /// The numbers of the existing files, in ascending order.
     fn list(&self) -> io::Result<Vec<u64>>;
-    /// Makes an empty file that was not there.
-    ///
-    /// # Errors
-    /// It exists, or cannot be made.
+    /// Creates an empty file. Fails if it already exists.
     fn create(&self, number: u64) -> io::Result<()>;
-    /// All of a file.
-    ///
-    /// # Errors
-    /// It cannot be read.
+    /// Reads a whole file.
     fn read(&self, number: u64) -> io::Result<Vec<u8>>;
-    /// Exactly `buffer.len()` bytes from `offset`.
-    ///
-    /// # Errors
-    /// There are not so many, or they cannot be read.
+    /// Reads exactly `buffer.len()` bytes at `offset`.
     fn read_at(&self, number: u64, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
-    /// Writes there, growing the file where needed.
-    ///
-    /// # Errors
-    /// They cannot be written.
+    /// Writes at `offset`, growing the file if needed.
     fn write_at(&self, number: u64, offset: u64, bytes: &[u8]) -> io::Result<()>;
-    /// Returns when the file's content is on the disk.
+    /// Makes the file's content durable.
     ///
     /// # Errors
-    /// It is not known what is on the disk: the caller must stop.
+    /// After a failure the on-disk state is unknown, so the caller must stop.
     fn sync(&self, number: u64) -> io::Result<()>;
-    /// Returns when creations and removals are on the disk.
+    /// Makes creations and removals durable.
     ///
     /// # Errors
-    /// It is not known what is on the disk: the caller must stop.
+    /// After a failure the on-disk state is unknown, so the caller must stop.
     fn sync_directory(&self) -> io::Result<()>;
-    /// Removes a file.
-    ///
-    /// # Errors
-    /// It cannot be removed.
     fn remove(&self, number: u64) -> io::Result<()>;
 }
 
-/// Files `00000000000000000001.log` of a directory of the host, readable by root alone.
+/// Files named like `00000000000000000001.log` in a host directory, readable only by root.
 #[derive(Debug)]
 pub struct HostDisk {
     directory: PathBuf,
@@ -60,7 +41,7 @@ pub struct HostDisk {
 }
 
 impl HostDisk {
-    /// In this directory, which must exist.
+    /// The directory must exist.
     #[must_use]
     pub fn new(directory: &Path) -> Self {
         Self { directory: directory.to_owned(), open: Mutex::new(HashMap::new()) }

@@ -8,50 +8,47 @@ use bytes::Bytes;
 use super::record::Record;
 use crate::raft::types::{LogId, Vote};
 
-/// Where an encoded entry is on the disk.
+/// The on-disk location of an encoded entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Location {
-    /// In which segment.
     pub segment: u64,
-    /// Of the encoded entry, not of its record.
+    /// The offset of the encoded entry, not of its record.
     pub offset: u64,
     /// In bytes.
     pub length: usize,
 }
 
-/// Tells an entry from another one that had the same index before it was truncated.
+/// Distinguishes an entry from a truncated one that had the same index.
 pub type Ticket = u64;
 
 /// One entry of the log.
 #[derive(Debug, Clone)]
 pub struct Slot {
-    /// Its position.
     pub log_id: LogId,
-    /// Which of the entries that ever had this index.
     pub ticket: Ticket,
-    /// `None`: not written yet.
+    /// `None` until it is written.
     pub location: Option<Location>,
-    /// `None`: only on the disk.
+    /// `None` if it was evicted from memory.
     pub encoded: Option<Bytes>,
 }
 
-/// An entry that would leave a hole in the log.
+/// An entry that would leave a gap in the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("entry {found} does not follow entry {last}")]
 pub struct Hole {
-    /// The last one that there is.
+    /// The index of the last existing entry.
     pub last: u64,
-    /// The one that was to be appended.
+    /// The index of the entry being appended.
     pub found: u64,
 }
 
-/// The log as it is now.
+/// The in-memory index of the log.
 #[derive(Debug, Default)]
 pub struct Index {
     slots: VecDeque<Slot>,
     next_ticket: Ticket,
     cached_bytes: usize,
-    /// The first index whose slot may still have its bytes.
+    /// The first index whose bytes may still be cached.
     cached_from: u64,
     purged: Option<LogId>,
     vote: Option<Vote>,
@@ -59,7 +56,7 @@ pub struct Index {
 }
 
 impl Index {
-    /// The vote last saved.
+    /// The last saved vote.
     #[must_use]
     pub const fn vote(&self) -> Option<Vote> {
         self.vote
@@ -71,32 +68,30 @@ impl Index {
         self.purged
     }
 
-    /// How far entries are known to be committed; never past the last entry.
+    /// The last entry known to be committed; never past the last entry.
     #[must_use]
     pub fn committed(&self) -> Option<LogId> {
         self.committed.min(self.last())
     }
 
-    /// The last entry, or what was purged last where there is none.
+    /// The last entry, or the last purged one if the log is empty.
     #[must_use]
     pub fn last(&self) -> Option<LogId> {
         self.slots.back().map(|slot| slot.log_id).or(self.purged)
     }
 
-    /// Remembers a vote.
     pub const fn set_vote(&mut self, vote: Vote) {
         self.vote = Some(vote);
     }
 
-    /// Remembers how far entries are committed.
     pub const fn set_committed(&mut self, committed: Option<LogId>) {
         self.committed = committed;
     }
 
-    /// Appends an entry; answers its ticket.
+    /// Appends an entry and returns its ticket.
     ///
     /// # Errors
-    /// When it would leave a hole.
+    /// Fails if it would leave a gap.
     pub fn append(
         &mut self,
         log_id: LogId,
@@ -128,7 +123,7 @@ impl Index {
         }
     }
 
-    /// Removes all entries up to and with this one.
+    /// Removes all entries up to and including this one.
     pub fn purge(&mut self, through: LogId) {
         self.purged = self.purged.max(Some(through));
         while self.slots.front().is_some_and(|slot| slot.log_id.index <= through.index) {
@@ -142,7 +137,7 @@ impl Index {
         self.cached_bytes -= slot.encoded.as_ref().map_or(0, Bytes::len);
     }
 
-    /// Notes where an entry was written, unless it was truncated or purged meanwhile.
+    /// Records where an entry was written, unless it has since been truncated or purged.
     pub fn written(&mut self, index: u64, ticket: Ticket, location: Location) {
         if let Some(position) = self.position(index)
             && let Some(slot) = self.slots.get_mut(position)
@@ -152,7 +147,7 @@ impl Index {
         }
     }
 
-    /// Forgets the bytes of the oldest written entries until at most `budget` bytes are kept in memory.
+    /// Evicts the oldest written entries until at most `budget` bytes are cached.
     pub fn evict(&mut self, budget: usize) {
         while self.cached_bytes > budget {
             let first = self.slots.front().map_or(0, |slot| slot.log_id.index);
@@ -173,7 +168,7 @@ impl Index {
         usize::try_from(index.checked_sub(first)?).ok()
     }
 
-    /// The entries of a range, as far as there are any.
+    /// The existing entries in a range.
     #[must_use]
     pub fn range(&self, start: Bound<&u64>, end: Bound<&u64>) -> Vec<Slot> {
         let Some(first) = self.slots.front().map(|slot| slot.log_id.index) else {
@@ -195,10 +190,10 @@ impl Index {
         if start >= end { Vec::new() } else { self.slots.range(start..end).cloned().collect() }
     }
 
-    /// Takes in a record that was read back from the disk.
+    /// Applies a record that was read from disk.
     ///
     /// # Errors
-    /// When it would leave a hole.
+    /// Fails if it would leave a gap.
     pub fn replay(&mut self, record: Record, location: Location) -> Result<(), Hole> {
         match record {
             Record::Entry { log_id, .. } => {

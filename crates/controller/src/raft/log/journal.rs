@@ -14,55 +14,40 @@ use super::record::{self, DecodeRecordError, Record};
 
 const MAGIC: [u8; 8] = *b"STKRAFT1";
 const SEGMENT_HEADER: usize = 24;
-/// A segment with more is closed and the next one begun.
+/// The size above which a segment is closed and a new one is started.
 pub(super) const SEGMENT_BYTES: u64 = 16 * 1024 * 1024;
-/// Zeros are written ahead in pieces of this size.
+/// Space is preallocated with zeros in chunks of this size.
 const EXTENT_BYTES: u64 = 1024 * 1024;
 
 /// Why the log cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenLogError {
-    /// The disk refused.
+    /// An I/O error.
     #[error("cannot {action} of the raft log")]
     Disk {
-        /// The operation.
         action: String,
-        /// The cause.
         #[source]
         source: io::Error,
     },
-    /// Something that was acknowledged cannot be read.
+    /// Acknowledged data is unreadable.
     #[error(
-        "the raft log is damaged: segment {segment:020}.log, offset {offset}: {reason}. Restore this controller's state \
-         directory from a backup, or remove the node from the cluster and let it join again"
+        "the raft log is corrupt: segment {segment:020}.log, offset {offset}: {reason}. Restore this controller's \
+         state directory from a backup, or remove the node from the cluster and join it again"
     )]
-    Damaged {
-        /// The segment.
-        segment: u64,
-        /// Where in it.
-        offset: usize,
-        /// What is wrong there.
-        reason: &'static str,
-    },
-    /// A whole record that this version does not understand.
+    Damaged { segment: u64, offset: usize, reason: &'static str },
+    /// An intact record that this version cannot decode.
     #[error("the raft log cannot be read: segment {segment:020}.log, offset {offset}")]
     Record {
-        /// The segment.
         segment: u64,
-        /// Where in it.
         offset: usize,
-        /// The cause.
         #[source]
         source: DecodeRecordError,
     },
     /// The entries are not consecutive.
-    #[error("the raft log has a hole: segment {segment:020}.log, offset {offset}")]
+    #[error("the raft log has a gap: segment {segment:020}.log, offset {offset}")]
     Hole {
-        /// The segment.
         segment: u64,
-        /// Where in it.
         offset: usize,
-        /// Between which.
         #[source]
         source: Hole,
     },
@@ -71,11 +56,11 @@ pub enum OpenLogError {
 #[derive(Debug)]
 struct Segment {
     number: u64,
-    /// The highest entry that was ever written to it, also if truncated later.
+    /// The highest entry ever written to it, even if it was later truncated.
     highest: Option<u64>,
 }
 
-/// What must be written again at the start of every segment.
+/// The records that are repeated at the start of every segment.
 #[derive(Debug, Default, Clone)]
 struct Anchor {
     vote: Option<Record>,
@@ -98,15 +83,15 @@ impl Anchor {
     }
 }
 
-/// The open journal. Owned by the one thread that writes.
+/// The open journal, owned by the writer thread.
 #[derive(Debug)]
 pub struct Journal<D> {
     disk: Arc<D>,
     /// Oldest first; the last one is written to.
     segments: VecDeque<Segment>,
-    /// Where the next record goes.
+    /// The offset of the next record.
     position: u64,
-    /// Zeros are written up to here.
+    /// The end of the preallocated space.
     allocated: u64,
     next_sequence: u64,
     synced: u64,
@@ -128,24 +113,21 @@ fn segment_header(number: u64) -> [u8; SEGMENT_HEADER] {
     header
 }
 
-/// Whether a whole record starts anywhere in these bytes, and what the best-informed of them knew to be on the disk.
+/// The highest `synced` mark of any intact record in these bytes, or `None` if there is no such record.
 fn highest_synced(bytes: &[u8]) -> Option<u64> {
     (0..bytes.len()).step_by(8).filter_map(|at| record::unframe(&bytes[at..])).map(|framed| framed.synced).max()
 }
 
 impl<D: Disk> Journal<D> {
-    /// Reads what there is, cuts a torn tail, and is ready to write.
+    /// Replays the existing segments, truncates a torn tail, and prepares for writing.
     ///
     /// # Errors
-    /// When something that was acknowledged cannot be read, or the disk refuses.
+    /// Fails on an I/O error, or if acknowledged data is unreadable.
     pub fn open(disk: Arc<D>) -> Result<(Self, Index), OpenLogError> {
         Self::open_with(disk, SEGMENT_BYTES)
     }
 
-    /// The same with another size of segments.
-    ///
-    /// # Errors
-    /// As [`Journal::open`].
+    /// Like [`Journal::open`], with a custom segment size.
     pub fn open_with(disk: Arc<D>, segment_bytes: u64) -> Result<(Self, Index), OpenLogError> {
         let mut journal = Self {
             disk,
@@ -160,7 +142,7 @@ impl<D: Disk> Journal<D> {
         let mut index = Index::default();
         journal.replay(&mut index)?;
         if journal.segments.is_empty() {
-            journal.create_segment(1).map_err(refused("make the first segment"))?;
+            journal.create_segment(1).map_err(refused("create the first segment"))?;
         } else {
             let anchor = journal.anchor.clone();
             journal.write_here(anchor.records()).map_err(refused("write to the last segment"))?;
@@ -174,7 +156,7 @@ impl<D: Disk> Journal<D> {
         if let Some(&last) = numbers.last() {
             let bytes = self.disk.read(last).map_err(refused(format!("read segment {last}")))?;
             if !bytes.starts_with(&segment_header(last)) && highest_synced(&bytes).is_none() {
-                tracing::warn!(segment = last, "a segment of the raft log was not finished before a crash: removed");
+                tracing::warn!(segment = last, "removed a raft log segment that a crash left incomplete");
                 self.disk.remove(last).map_err(refused(format!("remove segment {last}")))?;
                 self.disk.sync_directory().map_err(refused("sync the directory"))?;
                 numbers.pop();
@@ -190,7 +172,7 @@ impl<D: Disk> Journal<D> {
         Ok(())
     }
 
-    /// Answers the sequence number that the next record must have.
+    /// Returns the sequence number that the next record must have.
     fn replay_segment(
         &mut self,
         number: u64,
@@ -200,7 +182,7 @@ impl<D: Disk> Journal<D> {
     ) -> Result<u64, OpenLogError> {
         let damaged = |offset, reason| OpenLogError::Damaged { segment: number, offset, reason };
         if self.segments.back().is_some_and(|before| before.number + 1 != number) {
-            return Err(damaged(0, "the segment before it is missing"));
+            return Err(damaged(0, "the previous segment is missing"));
         }
         let bytes = self.disk.read(number).map_err(refused(format!("read segment {number}")))?;
         if !bytes.starts_with(&segment_header(number)) {
@@ -233,12 +215,17 @@ impl<D: Disk> Journal<D> {
             return Err(damaged(offset, "a record is unreadable"));
         }
         if torn && highest_synced(rest).is_some_and(|synced| synced >= next) {
-            return Err(damaged(offset, "an acknowledged record is unreadable, and records after it are whole"));
+            return Err(damaged(offset, "an acknowledged record is unreadable, but later records are intact"));
         }
         if torn {
-            tracing::warn!(segment = number, offset, bytes = rest.len(), "the raft log ends in a torn record: cut off");
+            tracing::warn!(
+                segment = number,
+                offset,
+                bytes = rest.len(),
+                "truncated a torn record at the end of the raft log"
+            );
             let zeros = vec![0; rest.len()];
-            self.disk.write_at(number, offset as u64, &zeros).map_err(refused("cut the torn tail"))?;
+            self.disk.write_at(number, offset as u64, &zeros).map_err(refused("truncate the torn tail"))?;
             self.disk.sync(number).map_err(refused("sync the last segment"))?;
         }
         self.segments.push_back(segment);
@@ -247,10 +234,10 @@ impl<D: Disk> Journal<D> {
         Ok(next)
     }
 
-    /// Writes records; they are kept once [`Journal::sync`] has returned. Answers where the bodies are.
+    /// Writes records and returns the locations of their bodies. They are durable once [`Journal::sync`] has returned.
     ///
     /// # Errors
-    /// The disk refused: the caller must stop.
+    /// After an I/O error the caller must stop.
     pub fn write(&mut self, records: &[Record]) -> io::Result<Vec<Location>> {
         if self.position > self.segment_bytes {
             self.sync()?;
@@ -290,10 +277,10 @@ impl<D: Disk> Journal<D> {
         Ok(locations)
     }
 
-    /// Returns when everything written is on the disk.
+    /// Makes everything written so far durable.
     ///
     /// # Errors
-    /// It is not known what is on the disk: the caller must stop.
+    /// After a failure the on-disk state is unknown, so the caller must stop.
     pub fn sync(&mut self) -> io::Result<()> {
         if let Some(segment) = self.segments.back() {
             self.disk.sync(segment.number)?;
@@ -314,18 +301,15 @@ impl<D: Disk> Journal<D> {
         self.disk.sync_directory()
     }
 
-    /// Removes the oldest segments that hold no entry after this one. What they say must be synced in a later segment,
-    /// which every segment's beginning sees to.
-    ///
-    /// # Errors
-    /// The disk refused.
+    /// Removes the oldest segments that hold no entry after `purged`. Their marks must be durable in a later segment,
+    /// which the records at the start of every segment guarantee.
     pub fn remove_through(&mut self, purged: u64) -> io::Result<()> {
         while self.segments.len() > 1
             && let Some(segment) = self.segments.front()
             && segment.highest.is_none_or(|highest| highest <= purged)
         {
             self.disk.remove(segment.number)?;
-            // Before the next one goes: a crash may undo a removal, and must not leave a gap.
+            // Sync before removing the next one: a crash can undo a removal, and must not leave a gap.
             self.disk.sync_directory()?;
             self.segments.pop_front();
         }
@@ -333,7 +317,7 @@ impl<D: Disk> Journal<D> {
     }
 }
 
-/// Of an encoded entry, given where its record starts and how long the record's body is.
+/// The location of an encoded entry, given its record's offset and body length.
 const fn location(segment: u64, record_offset: usize, body: usize) -> Location {
     Location { segment, offset: (record_offset + record::HEADER + 1) as u64, length: body.saturating_sub(1) }
 }

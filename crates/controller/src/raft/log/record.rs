@@ -1,24 +1,24 @@
-//! Pure. The records of the log file, as bytes.
+//! Pure. The binary format of log records.
 //!
 //! A record on disk, little-endian, padded with zeros to a multiple of 8 bytes:
 //! ```text
 //! 0   u32  length of the body
 //! 4   u32  CRC-32 of everything after it up to the end of the body
 //! 8   u64  sequence number: one more than its predecessor's, never 0
-//! 16  u64  every record up to this sequence number was on the disk when this one was written
-//! 24  ...  body: one byte of kind, then what the kind says
+//! 16  u64  every record up to this sequence number was durable when this one was written
+//! 24  ...  body: one byte for the kind, then the kind's payload
 //! ```
-//! The third word tells a torn tail from a damaged disk. A crash may tear records that were never acknowledged, in any
-//! order; when a record that was acknowledged is unreadable, a later record knows that it once was on the disk.
+//! The field at offset 16 distinguishes a torn tail from corruption. A crash may tear unacknowledged records in any
+//! order, but if an acknowledged record is unreadable, a later record proves that it was once durable.
 
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
 
 use crate::raft::types::{Entry, LogId, Payload, Vote};
 
-/// Before the body.
+/// The size of a record header in bytes.
 pub const HEADER: usize = 24;
-/// Larger bodies are refused at the door, so that a length read from a damaged disk cannot ask for all memory.
+/// The maximum body size, so that a corrupt length cannot cause a huge allocation.
 pub const MAX_BODY: usize = 64 * 1024 * 1024;
 
 const KIND_ENTRY: u8 = 1;
@@ -34,60 +34,43 @@ const PAYLOAD_MEMBERSHIP: u8 = 2;
 /// Term, leader, index and the kind of the payload.
 const ENTRY_HEADER: usize = 25;
 
-/// Why bytes are no record.
+/// An error decoding a record.
 #[derive(Debug, thiserror::Error)]
 pub enum DecodeRecordError {
-    /// Fewer bytes than the format needs.
     #[error("{what} is {length} bytes long, which is too short")]
-    Short {
-        /// The subject, as the message names it.
-        what: &'static str,
-        /// How many there are.
-        length: usize,
-    },
-    /// A kind that this version does not know.
-    #[error("{what} is of the kind {kind}, which this version does not support; a newer version may have written it")]
-    UnknownKind {
-        /// The subject, as the message names it.
-        what: &'static str,
-        /// The number.
-        kind: u8,
-    },
-    /// The JSON part cannot be read.
+    Short { what: &'static str, length: usize },
+    #[error("{what} has kind {kind}, which this version does not support; a newer version may have written it")]
+    UnknownKind { what: &'static str, kind: u8 },
+    /// The JSON part is invalid.
     #[error("{what} cannot be read")]
     Json {
-        /// The subject, as the message names it.
         what: &'static str,
-        /// The cause.
         #[source]
         source: serde_json::Error,
     },
 }
 
-/// One thing that the log remembers.
+/// One record of the journal.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Record {
-    /// An entry, as [`encode_entry`] wrote it: decoded only when somebody asks for it.
+    /// An entry as encoded by [`encode_entry`]. It is decoded only on demand.
     Entry {
-        /// Its position.
         log_id: LogId,
-        /// All of it, encoded.
         encoded: Bytes,
     },
-    /// The vote.
     Vote(Vote),
-    /// Entries after this one are no longer part of the log; `None`: all.
+    /// Entries after this one are removed from the log; `None` removes all.
     Truncate(Option<LogId>),
-    /// Entries up to and with this one are covered by a snapshot.
+    /// Entries up to and including this one are covered by a snapshot.
     Purge(LogId),
-    /// How far entries are known to be committed.
+    /// The last entry known to be committed.
     Committed(Option<LogId>),
 }
 
-/// An entry as it stands on disk and goes over the wire.
+/// Encodes an entry for disk and network.
 ///
 /// # Errors
-/// When the membership cannot be written as JSON, which its types exclude.
+/// Fails only if the membership cannot be serialized, which its types rule out.
 pub fn encode_entry(entry: &Entry) -> Result<Bytes, DecodeRecordError> {
     let leader = entry.log_id.leader_id;
     let (kind, tail) = match &entry.payload {
@@ -104,10 +87,10 @@ pub fn encode_entry(entry: &Entry) -> Result<Bytes, DecodeRecordError> {
     Ok(bytes.freeze())
 }
 
-/// The position alone.
+/// Decodes only the log id of an entry.
 ///
 /// # Errors
-/// When there are fewer bytes than an entry has at least.
+/// Fails if the input is too short.
 pub fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeRecordError> {
     let short = || DecodeRecordError::Short { what: "an entry", length: bytes.len() };
     let word = |at: usize| {
@@ -122,10 +105,7 @@ pub fn decode_log_id(bytes: &[u8]) -> Result<LogId, DecodeRecordError> {
     })
 }
 
-/// Reverses [`encode_entry`]; a normal payload shares the bytes.
-///
-/// # Errors
-/// When the bytes are not an entry.
+/// The inverse of [`encode_entry`]. A normal payload shares the input buffer.
 pub fn decode_entry(bytes: &Bytes) -> Result<Entry, DecodeRecordError> {
     let log_id = decode_log_id(bytes)?;
     let tail = bytes.slice(ENTRY_HEADER..);
@@ -158,10 +138,10 @@ impl Record {
         })
     }
 
-    /// Reads a body.
+    /// Decodes a record body.
     ///
     /// # Errors
-    /// When it is none of the kinds or its content cannot be read.
+    /// Fails on an unknown kind or an invalid payload.
     pub fn decode(body: &[u8]) -> Result<Self, DecodeRecordError> {
         let Some((&kind, rest)) = body.split_first() else {
             return Err(DecodeRecordError::Short { what: "a record", length: 0 });
@@ -177,10 +157,10 @@ impl Record {
     }
 }
 
-/// Appends a record to `buffer`, framed.
+/// Appends a framed record to `buffer`.
 ///
 /// # Errors
-/// When its content cannot be written as JSON, which its types exclude.
+/// Fails only if its content cannot be serialized, which its types rule out.
 pub fn frame(buffer: &mut Vec<u8>, record: &Record, sequence: u64, synced: u64) -> Result<(), DecodeRecordError> {
     let (kind, rest) = record.parts()?;
     let start = buffer.len();
@@ -205,17 +185,15 @@ const fn padded(length: usize) -> usize {
 /// A record found in a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Framed<'bytes> {
-    /// Its number.
     pub sequence: u64,
-    /// What was known to be on the disk when it was written.
+    /// The last sequence number known to be durable when this record was written.
     pub synced: u64,
-    /// The body.
     pub body: &'bytes [u8],
-    /// How many bytes it takes, with its header and padding.
+    /// The total size, including header and padding.
     pub size: usize,
 }
 
-/// The record that starts at the beginning of `bytes`, if a whole and undamaged one does.
+/// The record at the start of `bytes`, if it is complete and intact.
 #[must_use]
 pub fn unframe(bytes: &[u8]) -> Option<Framed<'_>> {
     let word = |at: usize| bytes.get(at..at + 4)?.try_into().ok().map(u32::from_le_bytes);
@@ -243,7 +221,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_entry_reads_back(term: u64, node: u64, index: u64, payload in proptest::collection::vec(any::<u8>(), 0..300)) {
+        fn every_entry_round_trips(term: u64, node: u64, index: u64, payload in proptest::collection::vec(any::<u8>(), 0..300)) {
             let entry = Entry { log_id: log_id(term, node, index), payload: EntryPayload::Normal(Payload(payload.into())) };
             let encoded = encode_entry(&entry).unwrap();
             prop_assert_eq!(decode_entry(&encoded).unwrap(), entry.clone());
@@ -256,7 +234,7 @@ mod tests {
         }
 
         #[test]
-        fn no_bytes_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
             let _ = unframe(&bytes);
             let _ = Record::decode(&bytes);
             let _ = decode_entry(&Bytes::from(bytes));
@@ -278,7 +256,7 @@ mod tests {
     }
 
     #[test]
-    fn zeros_are_no_record() {
+    fn zeros_are_not_a_record() {
         assert_eq!(unframe(&[0; 64]), None);
     }
 }

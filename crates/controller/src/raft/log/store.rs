@@ -19,12 +19,12 @@ use super::journal::{Journal, OpenLogError, SEGMENT_BYTES};
 use super::record::{self, Record};
 use crate::raft::types::{Entry, LogId, RaftId, Types, Vote};
 
-/// Encoded entries are kept in memory up to this many bytes, the newest ones.
+/// The size of the cache of the newest encoded entries, in bytes.
 const CACHE_BYTES: usize = 4 * 1024 * 1024;
-/// One write to the disk takes at most about so much.
+/// The approximate maximum size of one disk write.
 const BATCH_BYTES: usize = 4 * 1024 * 1024;
 
-/// Who is told when records are on the disk.
+/// The waiter to notify once records are durable.
 enum Done {
     Raft(IOFlushed<Types>),
     Waiter(oneshot::Sender<io::Result<()>>),
@@ -39,14 +39,14 @@ enum Work {
 struct Shared<D> {
     disk: Arc<D>,
     inner: Mutex<Inner>,
-    /// Set once, when the disk failed: nothing that is written afterwards would be known to be kept.
+    /// Set once when the disk fails, after which no write is known to be durable.
     failed: watch::Sender<Option<Arc<str>>>,
     writer: Mutex<Option<JoinHandle<()>>>,
 }
 
 struct Inner {
     index: Index,
-    /// Under the same lock as the index, so that the journal sees changes in the order in which the index did.
+    /// Under the same lock as the index, so that the journal sees changes in the same order.
     work: mpsc::Sender<Work>,
 }
 
@@ -56,7 +56,7 @@ impl<D> Shared<D> {
     }
 }
 
-/// The log of this controller. Clones are the same log.
+/// This controller's Raft log. Clones share the same log.
 pub struct LogStore<D: Disk = HostDisk> {
     shared: Arc<Shared<D>>,
 }
@@ -74,10 +74,7 @@ impl<D: Disk> fmt::Debug for LogStore<D> {
 }
 
 impl LogStore {
-    /// Opens the log in a directory, which is made where it is missing. One process at a time has it.
-    ///
-    /// # Errors
-    /// See [`OpenLogError`].
+    /// Opens the log in a directory, creating it if needed. Takes an exclusive lock.
     pub fn open(directory: &Path) -> Result<Self, OpenLogError> {
         let refused = |action: &str| {
             let action = format!("{action} {}", directory.display());
@@ -87,7 +84,7 @@ impl LogStore {
             .recursive(true)
             .mode(0o700)
             .create(directory)
-            .map_err(refused("make the directory"))?;
+            .map_err(refused("create the directory"))?;
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -98,7 +95,7 @@ impl LogStore {
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => {
-                let source = io::Error::new(io::ErrorKind::WouldBlock, "another process uses it");
+                let source = io::Error::new(io::ErrorKind::WouldBlock, "another process is using it");
                 return Err(refused("take the lock")(source));
             }
             Err(TryLockError::Error(source)) => return Err(refused("take the lock")(source)),
@@ -109,9 +106,6 @@ impl LogStore {
 
 impl<D: Disk> LogStore<D> {
     /// Opens the log on a disk. The lock is held until the log is closed.
-    ///
-    /// # Errors
-    /// See [`OpenLogError`].
     pub fn open_on(disk: Arc<D>, lock: Option<File>) -> Result<Self, OpenLogError> {
         let (journal, index) = Journal::open(Arc::clone(&disk))?;
         let (work, receiver) = mpsc::channel();
@@ -133,9 +127,9 @@ impl<D: Disk> LogStore<D> {
         Ok(Self { shared })
     }
 
-    /// What is kept says that `own` was elected; a process that has just started forgets it, and keeps only that it voted
-    /// for itself. Raft would otherwise go on leading where it was, and serve reads before it knows which of its last
-    /// entries were acknowledged. Elected anew, it commits an entry of its own first, and with it all that came before.
+    /// Downgrades a stored vote that elected `own` to a plain vote for itself. Otherwise Raft would resume leading
+    /// after a restart, and serve reads before it knows which of its last entries are committed. Once re-elected, it
+    /// first commits an entry of its own, and with it all earlier ones.
     pub fn forget_leadership(&self, own: RaftId) {
         let mut inner = self.shared.lock();
         if let Some(vote) = inner.index.vote()
@@ -146,36 +140,33 @@ impl<D: Disk> LogStore<D> {
         }
     }
 
-    /// Tells when the disk failed, and how. The log must be closed then; it may be opened anew.
+    /// Watches for a disk failure. The log must then be closed, and may be reopened.
     #[must_use]
     pub fn failed(&self) -> watch::Receiver<Option<Arc<str>>> {
         self.shared.failed.subscribe()
     }
 
-    /// About how many bytes the log has on the disk: whole segments are counted.
-    ///
-    /// # Errors
-    /// When the directory cannot be read.
+    /// The approximate size of the log on disk, counting whole segments.
     pub async fn size(&self) -> io::Result<u64> {
         let disk = Arc::clone(&self.shared.disk);
         let segments = tokio::task::spawn_blocking(move || disk.list()).await.map_err(io::Error::other)??;
         Ok(SEGMENT_BYTES.saturating_mul(segments.len() as u64))
     }
 
-    /// Writes what is waiting and lets go of the directory. Later writes fail.
+    /// Flushes pending writes and releases the directory. Later writes fail.
     pub async fn close(&self) {
-        // A writer that is gone already has nothing left to write.
+        // If the writer has already exited, there is nothing left to write.
         let _ = self.shared.lock().work.send(Work::Close);
         let writer = self.shared.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(writer) = writer {
             let joined = tokio::task::spawn_blocking(move || writer.join()).await;
             if !matches!(joined, Ok(Ok(()))) {
-                tracing::error!("the writer of the raft log ended in a panic");
+                tracing::error!("the raft log writer panicked");
             }
         }
     }
 
-    /// Changes the index and sends what changed to the journal, as one step.
+    /// Atomically updates the index and queues the change for the journal.
     fn submit(
         &self,
         done: Done,
@@ -202,7 +193,7 @@ fn closed() -> io::Error {
     io::Error::other("the raft log is closed")
 }
 
-/// The writer: takes everything that waits, writes it, syncs once, and tells everybody.
+/// The writer loop: takes all queued work, writes it, syncs once, and notifies all waiters.
 fn write_until_closed<D: Disk>(
     mut journal: Journal<D>,
     receiver: &mpsc::Receiver<Work>,
@@ -210,7 +201,7 @@ fn write_until_closed<D: Disk>(
 ) {
     let mut failure: Option<Arc<str>> = None;
     let mut open = true;
-    // A commit mark is worth no write of its own: it goes out with the next one.
+    // A commit mark does not justify its own write, so it is sent with the next one.
     let mut committed = None;
     while open && let Ok(first) = receiver.recv() {
         let mut batch = Batch::default();
@@ -247,7 +238,7 @@ fn write_until_closed<D: Disk>(
             match done {
                 Done::Raft(callback) => callback.io_completed(copy),
                 Done::Waiter(sender) => {
-                    // Whoever does not wait any more does not want to know.
+                    // The waiter may have gone away.
                     let _ = sender.send(copy);
                 }
                 Done::Nobody => {}
@@ -266,7 +257,7 @@ struct Batch {
 }
 
 impl Batch {
-    /// Answers false when there is nothing to come.
+    /// Returns false when the log is closing.
     fn take(&mut self, work: Work, committed: &mut Option<Record>) -> bool {
         let Work::Write { records, tickets, done } = work else {
             return false;
@@ -320,7 +311,9 @@ fn load<D: Disk>(disk: &D, slots: Vec<Slot>) -> io::Result<Vec<Entry>> {
                     disk.read_at(location.segment, location.offset, &mut buffer)?;
                     Bytes::from(buffer)
                 }
-                (None, None) => return Err(io::Error::other(format!("entry {} is nowhere", slot.log_id.index))),
+                (None, None) => {
+                    return Err(io::Error::other(format!("entry {} is neither cached nor on disk", slot.log_id.index)));
+                }
             };
             let entry = record::decode_entry(&encoded).map_err(io::Error::other)?;
             if entry.log_id == slot.log_id {
@@ -350,7 +343,7 @@ impl<D: Disk> RaftLogReader<Types> for LogStore<D> {
         let disk = Arc::clone(&self.shared.disk);
         let loaded = tokio::task::spawn_blocking(move || load(&*disk, slots)).await.map_err(io::Error::other)?;
         match loaded {
-            // The segment may have been removed between the look at the index and the reading of the file.
+            // The segment may have been removed between the index lookup and the read.
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let purged = self.shared.lock().index.purged();
                 let start = Bound::Excluded(purged.map_or(0, |purged| purged.index));

@@ -1,5 +1,5 @@
-//! Hosts of a cluster in one process: real Raft, real disks, real TLS on loopback. Each test makes its own.
-// Each test binary uses another part of this; a helper that fails shall fail its test.
+//! A cluster's hosts in one process: real Raft, real disks, real TLS on loopback. Each test creates its own.
+// Each test binary uses a different part of this module, and a failing helper should fail its test.
 #![allow(dead_code, clippy::missing_panics_doc, clippy::unwrap_used, clippy::expect_used)]
 
 use std::net::SocketAddr;
@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 pub const PATIENCE: Duration = Duration::from_secs(60);
 pub const CALL: Duration = Duration::from_secs(10);
 
-/// A registry that has every image but those called `missing`, and never answers for those called `silent`.
+/// A registry that has every image except those named `missing`, and never responds for those named `silent`.
 struct Registry;
 
 impl ImageResolver for Registry {
@@ -76,16 +76,15 @@ struct Running {
     doors: Vec<JoinHandle<()>>,
 }
 
-/// A host with a controller. Dropped, it stops.
+/// A host with a controller. It stops on drop.
 pub struct Host {
     directory: TempDir,
-    /// Where the others reach it.
+    /// Its advertised address.
     pub address: SocketAddr,
-    /// Where it listens.
     listen: SocketAddr,
     pub identity: NodeIdentity,
     pub tuning: Tuning,
-    /// By so many milliseconds its clock is ahead.
+    /// How far its clock is ahead, in milliseconds.
     pub clock_error: Arc<AtomicU64>,
     running: Option<Running>,
 }
@@ -98,12 +97,13 @@ impl Drop for Host {
     }
 }
 
-/// An address that nobody else has; taken by the caller's listener later.
+/// Reserves an unused address for the caller to listen on later.
 async fn reserve() -> SocketAddr {
     TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap()
 }
 
-/// An address from which everything reaches another one so much later, and the answers, too. Lasts as long as the test.
+/// Starts a proxy to `target` that delays traffic in both directions, and returns its address. It runs until the test
+/// ends.
 async fn far_from(target: SocketAddr, delay: Duration) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
@@ -151,7 +151,7 @@ impl Host {
     async fn first_at(listen: SocketAddr, address: SocketAddr, tuning: Tuning) -> Self {
         if std::env::var_os("RUST_LOG").is_some() {
             let filter = tracing_subscriber::EnvFilter::from_default_env();
-            // Whoever logs elsewhere already goes on doing so.
+            // Keep an already installed subscriber.
             let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().with_ansi(false).try_init();
         }
         let directory = tempfile::tempdir().unwrap();
@@ -190,7 +190,7 @@ impl Host {
         host
     }
 
-    /// What is on its disk is all that it knows.
+    /// Starts the controller from its on-disk state only.
     pub async fn start(&mut self) {
         let identity = NodeIdentity::load(self.directory.path()).unwrap().unwrap();
         let credentials = Arc::new(Credentials::new(identity).unwrap());
@@ -205,7 +205,7 @@ impl Host {
         };
         let controller = Controller::start(config).await.unwrap();
         let stop = CancellationToken::new();
-        // The port may still be in the hands of connections that are going away.
+        // Closing connections may still hold the port.
         let network = until("the port is free", async || TcpListener::bind(self.listen).await.ok()).await;
         let socket = self.socket();
         if socket.exists() {
@@ -232,13 +232,13 @@ impl Host {
         self.directory.path().join("stackd.sock")
     }
 
-    /// Its next start is at another address.
+    /// Changes the address for its next start.
     pub async fn move_away(&mut self) {
         self.address = reserve().await;
         self.listen = self.address;
     }
 
-    /// Without a word to anybody: its doors are shut and its Raft ends as it stands.
+    /// Stops the host abruptly: closes its listeners and stops Raft without a handover.
     pub async fn kill(&mut self) {
         let mut running = self.running.take().unwrap();
         running.stop.cancel();
@@ -261,7 +261,7 @@ impl Host {
         }
     }
 
-    /// The client of a person on this host.
+    /// A client for this host's local socket.
     pub fn local(&self) -> Client {
         Client::new(Endpoint::Socket(self.socket()), None).unwrap()
     }
@@ -279,12 +279,12 @@ impl Host {
     }
 }
 
-/// Three controllers, all with a vote.
+/// Three voting controllers.
 pub async fn three(tuning: Tuning) -> Vec<Host> {
     three_apart(Duration::ZERO, tuning).await
 }
 
-/// Three controllers, all with a vote. A call from one to another and its answer take so long together.
+/// Three voting controllers with the given round-trip time between them.
 pub async fn three_apart(round_trip: Duration, tuning: Tuning) -> Vec<Host> {
     let place = async || {
         let listen = reserve().await;
@@ -306,10 +306,10 @@ pub async fn three_apart(round_trip: Duration, tuning: Tuning) -> Vec<Host> {
     hosts
 }
 
-/// Each starts anew once it knows how far the others are, as its daemon does it.
+/// Restarts each controller once it has measured the latency, as its daemon would.
 async fn start_anew_for_distance(hosts: &mut [Host]) {
     for host in hosts {
-        // Those that were patient enough before know it already.
+        // Skip those that already have longer timeouts.
         if host.controller().store().tuning().heartbeat == host.tuning.heartbeat {
             tokio::time::timeout(PATIENCE, host.controller().store().is_too_hasty()).await.unwrap();
             host.shutdown().await;
@@ -318,12 +318,12 @@ async fn start_anew_for_distance(hosts: &mut [Host]) {
     }
 }
 
-/// The place of the one that leads.
+/// The index of the leader.
 pub async fn leader(hosts: &[Host]) -> usize {
     until("somebody leads", async || hosts.iter().position(Host::leads)).await
 }
 
-/// Asks again until there is an answer.
+/// Polls until `ask` returns `Some`.
 pub async fn until<T>(what: &str, mut ask: impl AsyncFnMut() -> Option<T>) -> T {
     let deadline = tokio::time::Instant::now() + PATIENCE;
     loop {
@@ -351,7 +351,7 @@ pub async fn post<B: Serialize + Sync, A: DeserializeOwned>(
     client.call(route, values, None::<&()>, Some(body), CALL).await
 }
 
-/// A write with a mark that can be found again: a label of the node.
+/// A write that can be checked later: it sets a node label.
 pub async fn label(client: &Client, node: NodeId, key: &str) -> Result<NodeView, ClientError> {
     let labels = [(key.to_owned(), Some("set".to_owned()))].into();
     let request = UpdateNodeRequest { availability: None, labels, expected_revision: None };
@@ -369,7 +369,7 @@ pub fn stack(name: &str, image: &str, replicas: u32) -> DeployRequest {
     DeployRequest::new(serde_json::from_value(spec).unwrap(), Default::default())
 }
 
-/// Heartbeats of all hosts' agents, to whoever leads.
+/// Sends heartbeats for all hosts' agents to the current leader.
 pub fn beat(hosts: &[Host]) -> JoinHandle<()> {
     let addresses: Vec<SocketAddr> = hosts.iter().map(|host| host.address).collect();
     let clients: Vec<(NodeId, Client)> = hosts
@@ -383,7 +383,7 @@ pub fn beat(hosts: &[Host]) -> JoinHandle<()> {
         loop {
             for (node, client) in &clients {
                 let request = stack_api::session::HeartbeatRequest { node: *node, life: None };
-                // Who does not lead refuses; the client asks the next one.
+                // A follower rejects it, and the client tries the next controller.
                 let _: Result<stack_api::session::HeartbeatResponse, _> =
                     post(client, routes::NODE_HEARTBEAT, &[], &request).await;
             }

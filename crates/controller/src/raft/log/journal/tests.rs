@@ -51,7 +51,7 @@ impl SimulatedFile {
 #[derive(Debug, Default)]
 struct Simulated {
     files: BTreeMap<u64, SimulatedFile>,
-    /// Removed, and not yet durably so.
+    /// Files whose removal is not durable yet.
     removed: BTreeMap<u64, SimulatedFile>,
     operations_left: Option<usize>,
 }
@@ -71,7 +71,7 @@ impl SimulatedDisk {
         change(&mut simulated)
     }
 
-    /// What the disk holds when the host comes back; `keep` says what of the unsynced survived.
+    /// The disk's content after a crash. `keep` decides which unsynced changes survive.
     fn crash(&self, mut keep: impl FnMut() -> bool) -> Self {
         let mut simulated = self.0.lock().unwrap();
         let mut files = std::mem::take(&mut simulated.files);
@@ -199,13 +199,13 @@ fn entry(term: u64, index: u64, payload: usize) -> Record {
 /// Entries, purge mark and vote.
 type Contents = (Vec<LogId>, Option<LogId>, Option<Vote>);
 
-/// What the log is, as far as one can see from outside.
+/// The externally visible state of the log.
 fn contents(index: &Index) -> Contents {
     let ids = index.range(Bound::Unbounded, Bound::Unbounded).into_iter().map(|slot| slot.log_id).collect();
     (ids, index.purged(), index.vote())
 }
 
-/// Runs the actions until the disk crashes. Answers the states after each record, and how many were acknowledged.
+/// Runs the actions until the disk crashes. Returns the state after each record, and how many were acknowledged.
 fn run(disk: &Arc<SimulatedDisk>, actions: &[Action], segment_bytes: u64) -> (Vec<Contents>, usize) {
     let nowhere = Location { segment: 0, offset: 0, length: 0 };
     let mut states = vec![contents(&Index::default())];
@@ -264,7 +264,7 @@ fn run(disk: &Arc<SimulatedDisk>, actions: &[Action], segment_bytes: u64) -> (Ve
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(600))]
 
-    /// Whatever was acknowledged is there after a crash at any step, and what is there is what the log was at some moment.
+    /// After a crash at any step, everything acknowledged is present, and the log equals one of its earlier states.
     #[test]
     fn a_crash_loses_nothing_that_was_acknowledged(
         actions in actions(),
@@ -276,7 +276,7 @@ proptest! {
         let (states, acknowledged) = run(&disk, &actions, 4096);
         let mut survival = survival.into_iter().cycle();
         let mut after = Arc::new(disk.crash(|| survival.next().unwrap()));
-        // Opening repairs; a crash right after it must change nothing any more.
+        // Opening repairs the log; another crash right afterwards must change nothing.
         for _ in 0..2 {
             let (_, index) = Journal::open_with(Arc::clone(&after), 4096).unwrap();
             let found = contents(&index);
@@ -294,9 +294,9 @@ proptest! {
         }
     }
 
-    /// A log that came through a crash takes new records and keeps them through the next one.
+    /// A recovered log accepts new records and keeps them through the next crash.
     #[test]
-    fn writing_goes_on_after_a_crash(
+    fn writing_continues_after_a_crash(
         first in actions(), second in actions(),
         crash_after in 0usize..120,
         survival in proptest::collection::vec(any::<bool>(), 1..64),
@@ -351,7 +351,7 @@ fn a_crash_while_segments_are_removed_leaves_no_gap() {
 fn a_damaged_record_that_was_acknowledged_is_not_mistaken_for_a_torn_tail() {
     let disk = Arc::new(SimulatedDisk::default());
     written(&disk, 5);
-    // The first record's body: all later ones know that it was on the disk.
+    // Corrupt the first record's body, which all later records mark as synced.
     disk.write_at(1, 60, &[0xff; 4]).unwrap();
     let error = Journal::open_with(disk, 1 << 14).unwrap_err();
     assert!(matches!(error, OpenLogError::Damaged { segment: 1, offset: 24, .. }), "{error}");
@@ -389,7 +389,7 @@ fn purged_segments_are_removed() {
     assert_eq!(contents(&index).0, [log_id(1, 39), log_id(1, 40)]);
 }
 
-/// The simulated disk must behave as the host's does where no crash comes in.
+/// Without crashes, the simulated disk must behave like the real one.
 fn conforms(disk: &impl Disk) {
     assert_eq!(disk.list().unwrap(), Vec::<u64>::new());
     disk.create(3).unwrap();
