@@ -1,4 +1,4 @@
-//! The command line for clap. No effects.
+//! Command-line definitions for clap. No side effects.
 
 mod backups;
 mod changes;
@@ -38,7 +38,7 @@ pub struct Arguments {
     pub command: Command,
 }
 
-/// What to do.
+/// Top-level subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
     /// Create and join clusters
@@ -47,9 +47,9 @@ pub enum Command {
     /// Manage hosts
     #[command(subcommand)]
     Node(NodeCommand),
-    /// Deploy a stack file and wait until it runs
+    /// Deploy a stack file and wait until it is running
     Deploy(DeployArguments),
-    /// Build the images of a stack file without a deploy
+    /// Build the images of a stack file without deploying
     Build(BuildArguments),
     /// Preview a deploy
     Plan(PlanArguments),
@@ -81,7 +81,7 @@ pub enum Command {
     /// Commands that change running services
     #[command(flatten)]
     Change(ChangeCommand),
-    /// Remove a stack and wait until it is gone; named volumes stay
+    /// Remove a stack and wait for completion; named volumes are kept
     Rm {
         /// Name of the stack
         stack: String,
@@ -104,7 +104,7 @@ pub enum Command {
     /// Manage volumes of stacks
     #[command(subcommand)]
     Volume(VolumeCommand),
-    /// List, make, verify and restore backups in a directory or bucket
+    /// List, create, verify and restore backups in a directory or bucket
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Check hosts and their connections: ports, MTU, clocks, kernels, disks
@@ -151,28 +151,28 @@ pub enum NodeCommand {
         /// Name or id
         node: String,
     },
-    /// Move tasks away from a node and place no new ones
+    /// Move tasks off a node and stop scheduling new ones on it
     Drain {
         /// Name or id
         node: String,
-        /// Move the volumes that keep tasks there to other hosts
+        /// Also move the volumes that pin tasks to the node
         #[arg(long)]
         move_volumes: bool,
         /// Wait until no task is left
         #[arg(short, long)]
         wait: bool,
     },
-    /// Place no new tasks on a node; its tasks stay
+    /// Stop scheduling new tasks on a node; existing tasks keep running
     Pause {
         /// Name or id
         node: String,
     },
-    /// Make a worker a controller; its tasks continue
+    /// Promote a worker to controller; its tasks keep running
     Promote {
         /// Name or id
         node: String,
     },
-    /// Make a controller a worker; its tasks continue
+    /// Demote a controller to worker; its tasks keep running
     Demote {
         /// Name or id
         node: String,
@@ -192,16 +192,16 @@ pub enum NodeCommand {
     },
     /// Install stack on a host over ssh and join it to the cluster
     Add {
-        /// Host; the user is root or has passwordless sudo
+        /// Host; the user must be root or have passwordless sudo
         #[arg(value_name = "ssh://[USER@]HOST[:PORT]")]
         host: Target,
         /// Role of the host
         #[arg(long, value_enum, default_value = "worker")]
         role: TokenRole,
-        /// Address for other hosts
+        /// Address to advertise to other hosts
         #[arg(long, value_name = "ADDRESS:PORT")]
         advertise: Option<SocketAddr>,
-        /// Directory of the programs to install [default: that of this program]
+        /// Directory with the binaries to install [default: the directory of this binary]
         #[arg(long, value_name = "DIRECTORY")]
         from: Option<PathBuf>,
     },
@@ -215,7 +215,7 @@ pub enum NodeCommand {
     },
 }
 
-/// Where stack files come from.
+/// Options that select the stack files.
 #[derive(Debug, Args)]
 #[command(after_help = FILES_HELP)]
 pub struct FileArguments {
@@ -231,10 +231,10 @@ pub struct FileArguments {
     /// Name of the stack [default: `name:` of the file, else the directory]
     #[arg(short, long, short_alias = 'p', alias = "project-name", value_name = "STACK")]
     pub name: Option<String>,
-    /// Base of relative paths [default: directory of the first file]
+    /// Base directory for relative paths [default: directory of the first file]
     #[arg(long, value_name = "DIRECTORY")]
     pub project_directory: Option<PathBuf>,
-    /// Files with variables instead of `.env`; later ones override earlier ones
+    /// Environment files to use instead of `.env`; later ones override earlier ones
     #[arg(long, value_name = "FILE")]
     pub env_file: Vec<PathBuf>,
     /// Enable services of this profile; `*` enables all
@@ -243,7 +243,7 @@ pub struct FileArguments {
 }
 
 impl FileArguments {
-    /// All files in their order, and the stack's name if the command line gives one.
+    /// All files in order, and the stack name if the command line specifies one.
     pub fn meant(&self) -> (Vec<PathBuf>, Option<&str>) {
         let all =
             |first: &[PathBuf]| first.iter().chain(&self.more_files).chain(&self.compose_files).cloned().collect();
@@ -268,17 +268,17 @@ pub struct DeployArguments {
     /// Files
     #[command(flatten)]
     pub files: FileArguments,
-    /// Do not wait until the tasks run
+    /// Do not wait until the tasks are running
     #[arg(short, long, action = ArgAction::Set, num_args = 0..=1, require_equals = true, default_value_t = false,
           default_missing_value = "true", value_name = "BOOL")]
     pub detach: bool,
     /// Replace a stack of the same name from another project
     #[arg(long)]
     pub prune: bool,
-    /// Build all images, also those that their registries have
+    /// Build all images, even those available in a registry
     #[arg(long, conflicts_with = "no_build")]
     pub build: bool,
-    /// Build no image; the cluster or a registry must have them
+    /// Do not build; the images must exist in the cluster or a registry
     #[arg(long)]
     pub no_build: bool,
     /// Replace the tasks of unchanged services too
@@ -290,7 +290,7 @@ pub struct DeployArguments {
     /// Timeout
     #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub timeout: Duration,
-    /// Time that tasks must run without failure
+    /// How long tasks must run without failing
     #[arg(long, default_value = "2s", value_parser = humantime::parse_duration, value_name = "TIME")]
     pub stable: Duration,
     /// Output format
@@ -311,7 +311,7 @@ pub struct BuildArguments {
     /// Check for newer base images
     #[arg(long)]
     pub pull: bool,
-    /// Build argument; without a value, that of the environment (repeatable)
+    /// Build argument; without a value, it is read from the environment (repeatable)
     #[arg(long, value_name = "NAME[=VALUE]")]
     pub build_arg: Vec<String>,
 }
@@ -325,7 +325,7 @@ pub struct PlanArguments {
     /// Allow replacing a stack from another project, as in `deploy`
     #[arg(long)]
     pub prune: bool,
-    /// Return 7 if a deploy would change something
+    /// Exit with status 7 if a deploy would change anything
     #[arg(long)]
     pub exit_code: bool,
     /// Output format
@@ -342,15 +342,15 @@ pub struct CheckArguments {
     /// Output format
     #[arg(long, value_enum, default_value_t)]
     pub format: CheckFormat,
-    /// Also report what `docker stack deploy` refuses: versions other than 3 to 3.13, or different ones
+    /// Also report what `docker stack deploy` rejects: versions outside 3 to 3.13, or mismatched versions
     #[arg(long)]
     pub docker_stack: bool,
 }
 
-/// How `stack check` prints what it finds.
+/// Output format of `stack check`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum CheckFormat {
-    /// For people, on standard error.
+    /// Human-readable text, on standard error.
     #[default]
     Text,
     /// One JSON document.
@@ -361,7 +361,7 @@ pub enum CheckFormat {
 
 /// `stack config`.
 #[derive(Debug, Args)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a flag of the command line")]
+#[allow(clippy::struct_excessive_bools, reason = "each bool is a command-line flag")]
 pub struct ConfigArguments {
     /// Files
     #[command(flatten)]
@@ -369,10 +369,10 @@ pub struct ConfigArguments {
     /// Only this service and its dependencies (repeatable)
     #[arg(long, value_name = "SERVICE")]
     pub service: Vec<String>,
-    /// What to print in place of the whole
+    /// Print only one part of the configuration
     #[command(flatten)]
     pub part: ConfigPart,
-    /// Keep variables
+    /// Do not interpolate variables
     #[arg(long)]
     pub no_interpolate: bool,
     /// Do not add defaults: names, the default network, implied dependencies
@@ -401,41 +401,44 @@ pub struct ConfigArguments {
     pub format: ConfigFormat,
 }
 
-/// What `stack config` prints in place of the whole: at most one of these.
+/// Mutually exclusive flags that restrict `stack config` to one part of its output.
 #[derive(Debug, Args)]
 #[group(multiple = false)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a flag of the command line; clap refuses two of them")]
+#[allow(
+    clippy::struct_excessive_bools,
+    reason = "each bool is a command-line flag; clap makes them mutually exclusive"
+)]
 pub struct ConfigPart {
-    /// Print only names of services
+    /// Print only service names
     #[arg(long)]
     pub services: bool,
     /// Print only images
     #[arg(long)]
     pub images: bool,
-    /// Print only names of volumes
+    /// Print only volume names
     #[arg(long)]
     pub volumes: bool,
-    /// Print only names of networks
+    /// Print only network names
     #[arg(long)]
     pub networks: bool,
-    /// Print only names of models
+    /// Print only model names
     #[arg(long)]
     pub models: bool,
     /// Print only profiles
     #[arg(long)]
     pub profiles: bool,
-    /// Print a hash of each service, or of the named ones; it changes with their tasks
+    /// Print a hash of each service, or of the named ones; it changes when their tasks do
     #[arg(long, value_name = "SERVICE,…", num_args = 0..=1, require_equals = true, default_missing_value = "*")]
     pub hash: Option<String>,
     /// Print the variables in the files and their defaults
     #[arg(long)]
     pub variables: bool,
-    /// Print the environment of the files
+    /// Print the environment used for interpolation
     #[arg(long)]
     pub environment: bool,
 }
 
-/// How `stack config` prints.
+/// Output format of `stack config`.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum ConfigFormat {
     /// YAML.
@@ -445,7 +448,7 @@ pub enum ConfigFormat {
     Json,
 }
 
-/// A listing of everything.
+/// Arguments of an unfiltered list command.
 #[derive(Debug, Args)]
 pub struct ListArguments {
     /// Output format
@@ -453,7 +456,7 @@ pub struct ListArguments {
     pub format: Format,
 }
 
-/// A listing that a stack narrows.
+/// Arguments of a list command that can be filtered by stack.
 #[derive(Debug, Args)]
 pub struct StackListArguments {
     /// Only this `STACK`, `STACK/SERVICE` or task
@@ -481,7 +484,7 @@ pub struct PsArguments {
     pub format: Format,
 }
 
-/// Which hosts a command is for.
+/// Selects the hosts that a command applies to.
 #[derive(Debug, Args)]
 pub struct NodeArguments {
     /// Only on this node (repeatable) [default: all ready nodes]
@@ -509,13 +512,13 @@ pub enum NetworkCommand {
         /// Add IPv6 addresses
         #[arg(long)]
         ipv6: bool,
-        /// Isolate it from the outside
+        /// Restrict external access to the network
         #[arg(long)]
         internal: bool,
         /// Encrypt traffic between hosts [default: setting of the cluster]
         #[arg(long, num_args = 0..=1, require_equals = true, default_missing_value = "true")]
         encrypted: Option<bool>,
-        /// Allow containers outside of stacks
+        /// Allow standalone containers to attach
         #[arg(long)]
         attachable: bool,
         /// MTU in bytes [default: largest that the hosts support]
@@ -553,7 +556,7 @@ pub enum FileCommand {
         #[arg(long = "label", value_name = "KEY=VALUE")]
         labels: Vec<String>,
     },
-    /// Remove one that was created by hand and is unused
+    /// Remove an unused entry that was created manually
     Rm {
         /// Name
         name: String,
@@ -592,7 +595,7 @@ pub enum ContextCommand {
         /// Address of a controller (repeatable)
         #[arg(long, required = true, value_name = "ADDRESS:PORT")]
         controller: Vec<SocketAddr>,
-        /// Certificate of the cluster's authority (PEM)
+        /// CA certificate of the cluster (PEM)
         #[arg(long, value_name = "FILE")]
         ca: PathBuf,
         /// Certificate of the operator (PEM)
@@ -615,7 +618,7 @@ pub enum ContextCommand {
         #[arg(default_value = "-")]
         file: PathBuf,
     },
-    /// Select the default context; without a name, the daemon of this machine
+    /// Select the default context; without a name, use the local daemon
     Use {
         /// Name of the context
         name: Option<String>,

@@ -1,4 +1,4 @@
-//! The files of a build context: their list, and the content that a host lacks.
+//! Lists the files of a build context and streams the content that a host is missing.
 
 use std::collections::{BTreeSet, HashMap};
 use std::fs::{File, Metadata};
@@ -15,20 +15,19 @@ use crate::commands::image::unnamed_file;
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 
-/// How much is read at once, in bytes.
+/// Read chunk size in bytes.
 const PIECE: usize = 128 << 10;
-/// How many pieces wait for the network.
+/// Maximum number of chunks queued for sending.
 const PIECES: usize = 8;
 
-/// The list of a context. It is in a file, because a context can have any number of files.
+/// The file listing of a build context. Stored in a temporary file because the number of files is unbounded.
 pub struct FileList {
     root: PathBuf,
     lines: File,
     /// Identifies the context.
     pub context: Digest,
-    /// The number of files.
     pub count: u64,
-    /// What cannot be sent: sockets, pipes and devices.
+    /// Skipped entries that cannot be sent: sockets, pipes and devices.
     pub left_out: Vec<String>,
 }
 
@@ -41,11 +40,12 @@ fn fail(action: &str, path: &Path, error: &io::Error) -> Failure {
 }
 
 impl FileList {
-    /// Lists a directory without what `ignore` excludes. Symbolic links stay links. Without `hard_links`, for older hosts, each name
-    /// of a file is a copy.
+    /// Lists a directory, skipping what `ignore` excludes. Symlinks are not followed. Without `hard_links` (for older
+    /// hosts), each hard link is listed as a separate copy.
     pub fn new(root: &Path, ignore: Option<&Ignore>, hard_links: bool) -> Result<Self, Failure> {
         let make = || unnamed_file().and_then(|lines| Ok((lines.try_clone()?, lines)));
-        let (copy, lines) = make().map_err(|error| fail("make a temporary file in", &std::env::temp_dir(), &error))?;
+        let (copy, lines) =
+            make().map_err(|error| fail("create a temporary file in", &std::env::temp_dir(), &error))?;
         let mut walk = Walk {
             root,
             ignore,
@@ -64,14 +64,14 @@ impl FileList {
         Ok(Self { root: root.to_owned(), lines, context: context.finish(), count, left_out })
     }
 
-    /// The list, from its start.
+    /// The listing, rewound to the start.
     pub fn lines(&self) -> io::Result<File> {
         use std::os::fd::AsRawFd as _;
 
         File::open(format!("/proc/self/fd/{}", self.lines.as_raw_fd()))
     }
 
-    /// The paths of files with this content.
+    /// The paths of the files with these content digests.
     pub fn paths(&self, contents: &BTreeSet<Digest>) -> io::Result<Vec<String>> {
         let mut paths = Vec::new();
         for line in BufReader::new(self.lines()?).split(b'\n') {
@@ -83,7 +83,7 @@ impl FileList {
         Ok(paths)
     }
 
-    /// Sends files: for each a line with its digest and size, and its content.
+    /// Streams files, each as a line with its digest and size followed by its content.
     pub fn contents(&self, missing: BTreeSet<Digest>) -> io::Result<impl Stream<Item = io::Result<Vec<u8>>> + use<>> {
         let (root, lines) = (self.root.clone(), self.lines()?);
         let (pieces, mut receiver) = mpsc::channel(PIECES);
@@ -109,7 +109,7 @@ fn send(root: &Path, lines: File, mut missing: BTreeSet<Digest>, pieces: &Pieces
             continue;
         }
         buffer.extend_from_slice(format!("{digest} {bytes}\n").as_bytes());
-        // A file that changed meanwhile still has as many bytes as announced. The host sees that its digest is wrong.
+        // Send exactly the announced size even if the file has changed. The host detects the digest mismatch.
         let file: Box<dyn Read> = match opened(&root.join(&listed.path)) {
             Ok(file) => Box::new(file.chain(io::repeat(0))),
             Err(_) => Box::new(io::repeat(0)),
@@ -128,11 +128,11 @@ fn send(root: &Path, lines: File, mut missing: BTreeSet<Digest>, pieces: &Pieces
     if buffer.is_empty() { Ok(()) } else { give(buffer) }
 }
 
-/// Opens a file of a context. What was a file and is a link or a pipe now is not followed or waited for.
+/// Opens a context file. If it has been replaced by a symlink or FIFO, this neither follows it nor blocks.
 fn opened(path: &Path) -> io::Result<File> {
     let flags = libc::O_NOFOLLOW | libc::O_NONBLOCK;
     let file = File::options().read(true).custom_flags(flags).open(path)?;
-    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is no file any more")) }
+    if file.metadata()?.is_file() { Ok(file) } else { Err(io::Error::other("it is no longer a regular file")) }
 }
 
 struct Walk<'a> {
@@ -140,11 +140,11 @@ struct Walk<'a> {
     ignore: Option<&'a Ignore>,
     lines: BufWriter<File>,
     context: ListingDigest,
-    /// Excluded directories that are listed only if something in them is.
+    /// Excluded directories that are listed only if they contain an included entry.
     open: Vec<Listed>,
     count: u64,
     left_out: Vec<String>,
-    /// What further names of files are listed as, by device and inode.
+    /// The entry to list for further hard links to a file, by device and inode.
     linked: Option<HashMap<(u64, u64), ListedKind>>,
     buffer: Vec<u8>,
 }
@@ -163,7 +163,7 @@ impl Walk<'_> {
         for name in read().map_err(|error| fail("read the directory", &place, &error))? {
             let place = place.join(&name);
             let Some(name) = name.to_str() else {
-                let text = format!("the name of {} is not UTF-8, which builds need", place.display());
+                let text = format!("the name of {} is not valid UTF-8, which builds require", place.display());
                 return Err(Failure::new(ExitCode::Failed, text)
                     .with_hint("rename it, or exclude its directory in `.dockerignore`"));
             };
@@ -173,7 +173,7 @@ impl Walk<'_> {
                 continue;
             }
             let status = match std::fs::symlink_metadata(&place) {
-                // It was removed meanwhile.
+                // Removed since the directory was read.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 status => status.map_err(|error| fail("examine", &place, &error))?,
             };
@@ -209,13 +209,14 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// None for what cannot be sent.
+    /// Returns `None` for file types that cannot be sent.
     fn kind(&mut self, place: &Path, path: &str, status: &Metadata) -> Result<Option<ListedKind>, Failure> {
         let kind = status.file_type();
         if kind.is_symlink() {
             let target = std::fs::read_link(place).map_err(|error| fail("read the link", place, &error))?;
             let target = target.into_os_string().into_string().map_err(|_| {
-                let text = format!("the target of the link {} is not UTF-8, which builds need", place.display());
+                let text =
+                    format!("the target of the link {} is not valid UTF-8, which builds require", place.display());
                 Failure::new(ExitCode::Failed, text).with_hint("exclude it in `.dockerignore`")
             })?;
             return Ok(Some(ListedKind::Link { target }));
@@ -275,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn excluded_directories_are_listed_only_with_something_in_them() {
+    fn excluded_directories_are_listed_only_if_they_have_included_entries() {
         let root = tempfile::tempdir().expect("a directory");
         for path in ["a/b/c", "a/d", "e/f", "g"] {
             let path = root.path().join(path);
@@ -307,7 +308,7 @@ mod tests {
             std::fs::write(root.path().join(name), text).expect("written");
         }
         let list = FileList::new(root.path(), None, true).expect("a list");
-        // It becomes shorter after the list.
+        // The file shrinks after it was listed.
         std::fs::write(root.path().join("b"), "t").expect("written");
         let missing = ["one", "two", &large, ""].map(|text| Digest::of(text.as_bytes()));
         let sent: Vec<u8> = list

@@ -10,7 +10,7 @@ use stack_api::{Client, Endpoint, Identity};
 
 use crate::failure::{ExitCode, Failure};
 
-/// Where the daemon of this machine listens unless told otherwise.
+/// The default socket of the local daemon.
 pub const DEFAULT_SOCKET: &str = "/run/stack/stackd.sock";
 
 /// How to reach one cluster.
@@ -18,25 +18,21 @@ pub const DEFAULT_SOCKET: &str = "/run/stack/stackd.sock";
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Context {
     /// A `stackd` on this machine.
-    Socket {
-        /// Its socket.
-        path: PathBuf,
-    },
+    Socket { path: PathBuf },
     /// Controllers over the network.
     Remote {
-        /// Where they listen.
         controllers: Vec<SocketAddr>,
-        /// The cluster's authority, PEM.
+        /// The cluster's CA certificate, PEM.
         ca_certificate: String,
         /// The operator's certificate, PEM.
         certificate: String,
-        /// Its private key, PEM.
+        /// The operator's private key, PEM.
         key: String,
     },
 }
 
 impl Context {
-    /// For tables: never the key.
+    /// The address to display in tables. Never includes the key.
     pub fn address(&self) -> String {
         match self {
             Self::Socket { path } => format!("unix://{}", path.display()),
@@ -46,7 +42,7 @@ impl Context {
         }
     }
 
-    /// A client of it.
+    /// Creates a client for this context.
     pub fn client(&self) -> Result<Client, Failure> {
         let client = match self {
             Self::Socket { path } => Client::new(Endpoint::Socket(path.clone()), None)?,
@@ -70,7 +66,7 @@ pub struct Contexts {
 }
 
 impl Contexts {
-    /// Those of the environment's user: `STACK_CONFIG_DIR`, else `XDG_CONFIG_HOME/stack`, else `~/.config/stack`.
+    /// The current user's contexts, in `STACK_CONFIG_DIR`, else `XDG_CONFIG_HOME/stack`, else `~/.config/stack`.
     pub fn of_user() -> Self {
         let directory = std::env::var_os("STACK_CONFIG_DIR")
             .map(PathBuf::from)
@@ -88,7 +84,7 @@ impl Contexts {
         if !fits {
             return Err(Failure::new(
                 ExitCode::Usage,
-                format!("`{name}` cannot be the name of a context: use letters, digits, `-`, `_` and `.`"),
+                format!("`{name}` is not a valid context name: use letters, digits, `-`, `_` and `.`"),
             ));
         }
         Ok(self.directory.join("contexts").join(format!("{name}.json")))
@@ -108,13 +104,12 @@ impl Contexts {
         Ok(names)
     }
 
-    /// The one that is used when none is named.
+    /// The name of the default context.
     pub fn current(&self) -> Option<String> {
         let name = fs::read_to_string(self.directory.join("current")).ok()?;
         Some(name.trim().to_owned()).filter(|name| !name.is_empty())
     }
 
-    /// Reads one.
     pub fn read(&self, name: &str) -> Result<Context, Failure> {
         let path = self.file(name)?;
         let text = fs::read(&path).map_err(|error| {
@@ -126,10 +121,10 @@ impl Contexts {
             }
         })?;
         serde_json::from_slice(&text)
-            .map_err(|error| Failure::new(ExitCode::Failed, format!("{} is damaged: {error}", path.display())))
+            .map_err(|error| Failure::new(ExitCode::Failed, format!("{} is corrupt: {error}", path.display())))
     }
 
-    /// Writes one, whole or not at all.
+    /// Writes a context atomically.
     pub fn write(&self, name: &str, context: &Context) -> Result<(), Failure> {
         let path = self.file(name)?;
         let text = serde_json::to_vec_pretty(context)
@@ -137,7 +132,7 @@ impl Contexts {
         self.put(&path, &text)
     }
 
-    /// Removes one; whether there was one.
+    /// Removes a context. Returns whether it existed.
     pub fn remove(&self, name: &str) -> Result<bool, Failure> {
         let path = self.file(name)?;
         if self.current().as_deref() == Some(name) {
@@ -150,7 +145,7 @@ impl Contexts {
         }
     }
 
-    /// Makes one the default; `None`: this machine's daemon.
+    /// Sets the default context. `None` selects the local daemon.
     pub fn set_current(&self, name: Option<&str>) -> Result<(), Failure> {
         match name {
             Some(name) => {
@@ -174,7 +169,7 @@ impl Contexts {
             .map_err(fail)
     }
 
-    /// Replaces the addresses of the context that [`choose`](Self::choose) gives, if they are others now.
+    /// Updates the controller addresses of the context that [`choose`](Self::choose) returns, if they have changed.
     pub fn learn(&self, name: Option<&str>, socket: Option<&Path>, present: &[SocketAddr]) -> Result<(), Failure> {
         let Some(name) = name.map(str::to_owned).or_else(|| self.current()).filter(|_| socket.is_none()) else {
             return Ok(());
@@ -189,7 +184,7 @@ impl Contexts {
         Ok(())
     }
 
-    /// The context that a command uses: the one named, else the current one, else this machine's daemon.
+    /// The context for a command: the named one, else the current one, else the local daemon.
     pub fn choose(&self, name: Option<&str>, socket: Option<&Path>) -> Result<Context, Failure> {
         if let Some(path) = socket {
             return Ok(Context::Socket { path: path.to_owned() });
@@ -201,7 +196,7 @@ impl Contexts {
     }
 }
 
-/// Pure. The present controllers, those first that were known before; `None` when nothing changes.
+/// Pure. The current controllers, previously known ones first. Returns `None` if nothing changed.
 fn learned(known: &[SocketAddr], present: &[SocketAddr]) -> Option<Vec<SocketAddr>> {
     let mut changed: Vec<SocketAddr> = known.iter().copied().filter(|address| present.contains(address)).collect();
     changed.extend(present.iter().filter(|address| !known.contains(address)));
@@ -215,7 +210,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_context_is_kept_for_its_owner_alone_and_chosen_by_name() {
+    fn contexts_are_private_to_their_owner_and_chosen_by_name() {
         let directory = tempfile::tempdir().expect("a temporary directory");
         let contexts = Contexts { directory: directory.path().join("stack") };
         let remote = Context::Remote {
@@ -239,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_context_follows_the_controllers_and_keeps_the_order_that_it_has() {
+    fn controller_addresses_are_updated_in_their_existing_order() {
         let addresses =
             |ends: &[u8]| ends.iter().map(|end| SocketAddr::from(([10, 0, 0, *end], 4600))).collect::<Vec<_>>();
         let learned = |known, present| learned(&addresses(known), &addresses(present));

@@ -10,19 +10,18 @@ use stack_api::{ClientError, ErrorCode};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum ExitCode {
-    /// Done.
     Done = 0,
-    /// Refused or failed.
+    /// The request was rejected or failed.
     Failed = 1,
     /// The command line is wrong (clap's own code).
     Usage = 2,
     /// The stack file has errors; nothing was changed.
     StackFile = 3,
-    /// What was asked was taken, but did not come about: a task fails, or the time is over.
+    /// The change was accepted but did not converge: a task is failing, or the timeout expired.
     NotConverged = 4,
     /// No controller, or no daemon, could be reached.
     Unreachable = 5,
-    /// There is no such thing.
+    /// The named object does not exist.
     NotFound = 6,
     /// `stack plan --exit-code`: a deploy would change something.
     WouldChange = 7,
@@ -32,21 +31,18 @@ pub enum ExitCode {
 #[derive(Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Failure {
-    /// With which code the program ends.
     pub code: ExitCode,
-    /// The message.
     pub message: String,
-    /// What to do about it.
+    /// A suggested fix.
     pub hint: Option<String>,
 }
 
 impl Failure {
-    /// A failure with a message alone.
+    /// A failure without a hint.
     pub fn new(code: ExitCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), hint: None }
     }
 
-    /// With advice.
     pub fn with_hint(self, hint: impl Into<String>) -> Self {
         Self { hint: Some(hint.into()), ..self }
     }
@@ -78,7 +74,7 @@ impl From<ClientError> for Failure {
                 Some("is `stackd` running here? For another cluster, see `stack context --help`".to_owned()),
             ),
             ClientError::Unreachable { .. } => {
-                (ExitCode::Unreachable, Some("`stack context ls` shows which cluster is addressed".to_owned()))
+                (ExitCode::Unreachable, Some("`stack context ls` shows which cluster is selected".to_owned()))
             }
             ClientError::Unexpected { .. } | ClientError::Identity { .. } => (ExitCode::Failed, None),
         };
@@ -86,22 +82,23 @@ impl From<ClientError> for Failure {
     }
 }
 
-/// What to do about a socket that this user may not open.
+/// The hint for a socket that this user has no permission to open.
 fn may_not_open(path: &Path) -> String {
     use std::os::unix::fs::MetadataExt as _;
 
     let group = match std::fs::metadata(path) {
         Ok(socket) if socket.gid() == 0 => None,
         Ok(socket) => Group::from_gid(Gid::from_raw(socket.gid())).ok().flatten(),
-        // Its directory is for the group alone.
+        // The socket's directory is accessible only to the group.
         Err(_) => Group::from_name("stack").ok().flatten(),
     };
     let user = User::from_uid(Uid::current()).ok().flatten().map_or_else(|| "USER".to_owned(), |user| user.name);
     match group {
         Some(Group { name, .. }) => format!(
-            "members of the group `{name}` may: `sudo usermod --append --groups {name} {user}`, then log in again; or use `sudo`"
+            "access requires membership in the group `{name}`: run `sudo usermod --append --groups {name} {user}` \
+             and log in again, or use `sudo`"
         ),
-        None => "only root may: use `sudo`".to_owned(),
+        None => "access requires root: use `sudo`".to_owned(),
     }
 }
 

@@ -1,37 +1,38 @@
-//! Pure. Commands of Docker, Compose and Swarm that have another name here.
+//! Pure. Hints for Docker, Compose and Swarm commands that have a different name here.
 
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::failure::{ExitCode, Failure};
 
-/// The command before it, unknown commands, and the hint for them.
+/// Each entry has the parent command, the unknown subcommands, and their hint.
 const HABITS: &[(&str, &[&str], &str)] = &[
     ("", &["up", "apply", "create", "update"], "`stack deploy FILE` creates or updates a stack"),
-    ("", &["down", "remove", "delete"], "`stack rm STACK` removes a stack; `stack stop STACK` only ends its tasks"),
+    ("", &["down", "remove", "delete"], "`stack rm STACK` removes a stack; `stack stop STACK` only stops its tasks"),
     ("", &["list"], "`stack ls` lists stacks"),
     ("", &["login"], "`stack registry login REGISTRY` stores a credential in the cluster"),
     ("", &["logout"], "`stack registry logout REGISTRY` removes a credential"),
     ("", &["push"], "`stack image push NAME` sends an image to the cluster"),
-    ("", &["pull"], "`stack image pull NAME` downloads an image; a deploy does that by itself"),
+    ("", &["pull"], "`stack image pull NAME` downloads an image; a deploy does that automatically"),
     ("", &["images"], "`stack image ls` lists images"),
     ("", &["rmi"], "`stack image rm NAME` removes an image"),
     ("", &["load", "import"], "`stack image load` and `stack image import` read archives"),
     ("", &["stats"], "`stack top` shows the usage of services, tasks and nodes"),
     ("", &["info"], "`stack cluster info` describes the cluster"),
-    ("", &["kill"], "`stack stop NAME` ends tasks; `stack restart NAME` replaces them"),
-    ("", &["swarm", "init", "join"], "`stack cluster init` makes a cluster; `stack cluster join` enters one"),
+    ("", &["kill"], "`stack stop NAME` stops tasks; `stack restart NAME` replaces them"),
+    ("", &["swarm", "init", "join"], "`stack cluster init` creates a cluster; `stack cluster join` joins one"),
     (
         "",
         &["service"],
         "`stack services` lists services; `stack scale`, `stack restart` and `stack deploy` change them",
     ),
-    ("", &["stack", "compose"], "leave this word out: `stack deploy`, `stack ls`, `stack ps`"),
+    ("", &["stack", "compose"], "omit this word: `stack deploy`, `stack ls`, `stack ps`"),
     ("node", &["update"], "use `stack node drain`, `stack node pause`, `stack node activate` or `stack node label`"),
     ("node", &["ps"], "`stack ps --node NODE` lists the tasks of a node"),
     ("cluster", &["join-token"], "`stack cluster token` prints the tokens"),
 ];
 
-/// A better answer than the nearest spelling. `words`: the command line. `commands`: those of the top level.
+/// Returns a more useful error than clap's spelling suggestion, if there is one. `words` is the command line and
+/// `commands` the top-level command.
 pub fn failure(error: &clap::Error, words: &[String], commands: &clap::Command) -> Option<Failure> {
     let (ErrorKind::InvalidSubcommand, Some(ContextValue::String(unknown))) =
         (error.kind(), error.get(ContextKind::InvalidSubcommand))
@@ -58,7 +59,7 @@ mod tests {
     }
 
     #[test]
-    fn each_habit_gets_a_hint_with_commands_that_exist() {
+    fn every_hint_names_existing_commands() {
         for (parent, names, expected) in HABITS {
             for name in *names {
                 assert_eq!(hint(&format!("stack --context prod {parent} {name} -d")).as_deref(), Some(*expected));

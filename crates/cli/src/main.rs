@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deploy_is_understood_in_docker_s_words_too() {
+    fn deploy_accepts_docker_syntax() {
         let files = |line: &str| {
             let words = ["stack", "deploy"].into_iter().chain(line.split(' '));
             let Command::Deploy(arguments) = Arguments::try_parse_from(words).expect("understood").command else {

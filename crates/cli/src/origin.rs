@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use stack_model::Origin;
 
-/// The origin of a deploy out of `directory`. `names_stack`: the stack has its name from there.
+/// The origin of a deploy from `directory`. `names_stack` is true if the stack is named after the directory.
 pub fn of(directory: &Path, names_stack: bool) -> Origin {
     let directory = fs::canonicalize(directory).unwrap_or_else(|_| directory.to_owned());
     let host = nix::unistd::gethostname().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
@@ -13,7 +13,7 @@ pub fn of(directory: &Path, names_stack: bool) -> Origin {
     Origin { host, directory: directory.display().to_string(), project, names_stack }
 }
 
-/// The repository that a directory is a checkout of, and the place in it.
+/// The repository that a directory is checked out from, and the path within it.
 fn repository(directory: &Path) -> Option<String> {
     let top = directory.ancestors().find(|above| above.join(".git").exists())?;
     let config = fs::read_to_string(settings_of(&top.join(".git"))?.join("config")).ok()?;
@@ -22,8 +22,7 @@ fn repository(directory: &Path) -> Option<String> {
     Some(format!("{address}#{}", within.display()))
 }
 
-/// The directory with git's settings. Beside a checkout of its own a repository can have others, and submodules: there
-/// `.git` is a file that names the place.
+/// The directory with git's config. In linked worktrees and submodules, `.git` is a file that points to it.
 fn settings_of(git: &Path) -> Option<PathBuf> {
     if git.is_dir() {
         return Some(git.to_owned());
@@ -36,7 +35,7 @@ fn settings_of(git: &Path) -> Option<PathBuf> {
     }
 }
 
-/// Pure. The address of the remote `origin` in git's settings, else of the first one.
+/// Pure. The URL of the `origin` remote in a git config, or else of the first remote.
 fn remote(config: &str) -> Option<&str> {
     let mut remotes: Vec<(&str, &str)> = Vec::new();
     let mut section = "";
@@ -54,13 +53,13 @@ fn remote(config: &str) -> Option<&str> {
     origin.or(remotes.first()).map(|(_, url)| *url)
 }
 
-/// Pure. `HOST/PATH`, the same whether a checkout speaks HTTPS, SSH or git's own protocol, and without user, password and
-/// port. `None` for a path, which means something on one computer only.
+/// Pure. Normalizes an HTTPS, SSH or git URL to `HOST/PATH`, without user, password and port. Returns `None` for a
+/// local path, which is only meaningful on one machine.
 fn address(url: &str) -> Option<String> {
     let (host, path) = match url.split_once("://") {
         Some(("file", _)) => return None,
         Some((_, rest)) => rest.split_once('/')?,
-        // As `scp` writes it.
+        // scp-style syntax.
         None => url.split_once(':').filter(|(host, _)| !host.contains('/'))?,
     };
     let host = host.rsplit_once('@').map_or(host, |(_user, host)| host);
@@ -90,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_in_a_checkout_is_known_by_its_repository_and_place() {
+    fn a_directory_in_a_checkout_is_identified_by_repository_and_path() {
         let place = tempfile::tempdir().expect("a directory");
         let folder = place.path().join("checkout/deploy/app");
         fs::create_dir_all(&folder).expect("made");

@@ -13,23 +13,22 @@ use crate::failure::{ExitCode, Failure};
 /// How a listing is printed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable table.
     #[default]
     Table,
-    /// For programs: one JSON document.
+    /// One JSON document.
     Json,
 }
 
-/// Whether the terminal's last line is one that goes.
+/// Whether the terminal's last line is a transient status line.
 static HAS_STATUS: AtomicBool = AtomicBool::new(false);
 
-/// On a terminal, a line that the next one replaces: how far something is.
+/// On a terminal, prints a progress line that the next output overwrites.
 pub fn status(text: &str) {
     let mut out = std::io::stderr().lock();
     if out.is_terminal() {
         HAS_STATUS.store(true, Ordering::Relaxed);
-        // Longer ones would leave lines behind.
-        // Some terminals do not know theirs.
+        // Truncate, because a wrapped line cannot be overwritten. Some terminals report a width of 0.
         let width = Table::new().use_stderr().width().filter(|width| *width > 0).unwrap_or(80);
         let width = usize::from(width).saturating_sub(1);
         let shown: String = text.chars().take(width).collect();
@@ -44,45 +43,45 @@ fn remove_status() {
     }
 }
 
-/// One line of data.
+/// Prints a line to stdout.
 pub fn data(line: &str) {
     remove_status();
     let mut out = anstream::stdout().lock();
-    // A reader that has gone away (`| head`) is no failure of ours.
+    // Ignore a closed pipe (`| head`).
     let _ = writeln!(out, "{line}");
 }
 
-/// One line of the story.
+/// Prints a progress line to stderr.
 pub fn story(line: &str) {
     remove_status();
     let mut out = anstream::stderr().lock();
     let _ = writeln!(out, "{line}");
 }
 
-/// A piece of advice.
+/// Prints a suggestion.
 pub fn hint(text: &str) {
     let style = anstyle::Style::new().bold();
     story(&format!("{style}hint:{style:#} {text}"));
 }
 
-/// A fact that needs no action.
+/// Prints information that needs no action.
 pub fn note(text: &str) {
     story(&format!("note: {text}"));
 }
 
-/// The result may differ from the user's intent.
+/// Warns that the result may differ from the user's intent.
 pub fn warning(text: &str) {
     let style = anstyle::AnsiColor::Yellow.on_default().bold();
     story(&format!("{style}warning:{style:#} {text}"));
 }
 
-/// Data is lost, detached, or in conflict.
+/// Warns that data is lost, detached, or in conflict.
 pub fn data_warning(text: &str) {
     let style = anstyle::AnsiColor::Red.on_default().bold();
     story(&format!("{style}DATA WARNING:{style:#} {text}"));
 }
 
-/// Why the command failed.
+/// Prints why the command failed.
 pub fn failure(failure: &Failure) {
     let style = anstyle::AnsiColor::Red.on_default().bold();
     story(&format!("{style}error:{style:#} {}", failure.message));
@@ -107,7 +106,7 @@ pub fn listing<T: Serialize>(
     }
 }
 
-/// Rows below a header, in columns.
+/// Formats rows as aligned columns under a header.
 pub fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_preset(presets::NOTHING).set_content_arrangement(ContentArrangement::Disabled);
@@ -124,12 +123,12 @@ pub fn table(header: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String
 /// One JSON document.
 pub fn json<T: Serialize + ?Sized>(value: &T) -> Result<(), Failure> {
     let text = serde_json::to_string_pretty(value)
-        .map_err(|error| Failure::new(ExitCode::Failed, format!("the answer cannot be printed: {error}")))?;
+        .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot print the response: {error}")))?;
     data(&text);
     Ok(())
 }
 
-/// How long ago, in the largest unit that says enough: `12s`, `5m`, `3h`, `12d`.
+/// Formats an age in the largest useful unit: `12s`, `5m`, `3h`, `12d`.
 pub fn ago(at: Timestamp, now: Timestamp) -> String {
     let Milliseconds(span) = now.since(at);
     match span / 1000 {
@@ -140,7 +139,7 @@ pub fn ago(at: Timestamp, now: Timestamp) -> String {
     }
 }
 
-/// Bytes as people read them.
+/// Formats a byte count for humans.
 pub fn bytes(count: u64) -> String {
     bytesize::ByteSize(count).display().iec().to_string()
 }

@@ -5,29 +5,29 @@ use std::collections::BTreeSet;
 use stack_api::views::{ServiceView, StackStatus, TaskView};
 use stack_model::{DesiredState, Milliseconds, Phase, ServiceKey, Timestamp};
 
-/// The number of restarts of one container, without it becoming ready, that is no accident.
+/// Number of restarts without becoming ready after which a container counts as crash-looping.
 const RESTARTS_TOO_MANY: u32 = 3;
-/// A task that no node can run may find one; it is given so long.
+/// How long a task that no node can run is given to find one.
 const REJECTION_PATIENCE: Milliseconds = Milliseconds::from_seconds(3);
 
 /// What to do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// Look again, at the latest after this time.
+    /// Check again after at most this long.
     Wait(Option<Milliseconds>),
-    /// Everything is as wanted, and has been for long enough.
+    /// The desired state is reached and has been stable long enough.
     Done,
-    /// It will not come about.
+    /// The deploy will not converge.
     Failed {
-        /// The reason, for people.
+        /// A human-readable reason.
         reason: String,
-        /// Whose last lines tell more.
+        /// The task whose last log lines should be shown.
         task: Option<Box<TaskView>>,
     },
 }
 
-/// The part of a stack's status that a command is judged by: the services that it changed. With it come the troubles of the
-/// others, which are told and change no exit code.
+/// Restricts a stack's status to the services that the command changed. Also returns the problems of the other
+/// services, which are printed but do not affect the exit code.
 pub fn only(mut status: StackStatus, asked: &BTreeSet<ServiceKey>) -> (StackStatus, Vec<String>) {
     let (services, others): (Vec<_>, Vec<_>) =
         status.services.into_iter().partition(|service| asked.contains(&service.key));
@@ -39,7 +39,7 @@ pub fn only(mut status: StackStatus, asked: &BTreeSet<ServiceKey>) -> (StackStat
     (status, others.iter().filter_map(broken).collect())
 }
 
-/// What is remembered between two looks.
+/// State kept between status polls.
 #[derive(Debug, Default)]
 pub struct Progress {
     said: Vec<(String, String)>,
@@ -49,7 +49,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    /// The lines to print since the last look: one for each service that stands differently.
+    /// The lines to print: one for each service whose summary changed since the last poll.
     pub fn news(&mut self, status: &StackStatus) -> Vec<String> {
         let mut news = Vec::new();
         for service in &status.services {
@@ -65,7 +65,8 @@ impl Progress {
         news
     }
 
-    /// Whether to go on. `stable`: how long everything must have been well; `now`: the caller's clock.
+    /// Decides whether to keep waiting. `stable` is how long everything must have been healthy; `now` is the caller's
+    /// clock.
     pub fn judge(&mut self, status: &StackStatus, stable: Milliseconds, now: Timestamp) -> Verdict {
         for service in &status.services {
             if let Some(reason) = broken(service) {
@@ -74,7 +75,7 @@ impl Progress {
             }
         }
         let current = || status.tasks.iter().filter(|task| task.current && task.desired == DesiredState::Running);
-        // The user has said how often a job is tried.
+        // The user set an explicit retry limit for the job.
         let has_limit = |task: &TaskView| {
             let service = status.services.iter().find(|service| service.key == task.service);
             service.and_then(|service| service.job.as_ref()).is_some_and(|job| job.max_attempts.is_some())
@@ -136,17 +137,18 @@ fn because(task: &TaskView) -> String {
     task.message.as_ref().map(|message| format!(": {message}")).unwrap_or_default()
 }
 
-/// Why the service will not become as wanted without somebody's doing.
+/// Why the service cannot reach its desired state without intervention.
 fn broken(service: &ServiceView) -> Option<String> {
     if let Some(state @ ("paused" | "rolled back")) = service.update.as_deref() {
         let reason = service.update_reason.as_deref().unwrap_or("too many tasks failed");
         return Some(format!("the update of {} is {state}: {reason}", service.key.service));
     }
-    (service.failed > 0)
-        .then(|| format!("{} of {} tasks of {} failed for good", service.failed, service.desired, service.key.service))
+    (service.failed > 0).then(|| {
+        format!("{} of {} tasks of {} failed permanently", service.failed, service.desired, service.key.service)
+    })
 }
 
-/// The task whose last lines tell why a service is broken: the newest that had trouble.
+/// The newest failed task of a service, whose log should explain the failure.
 fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<&'a TaskView> {
     tasks.iter().filter(|task| task.service == service.key).max_by_key(|task| {
         let failed = matches!(task.phase, Phase::Failed | Phase::Rejected);
@@ -154,7 +156,7 @@ fn failing_task<'a>(tasks: &'a [TaskView], service: &ServiceView) -> Option<&'a 
     })
 }
 
-/// How a service stands, in a few words.
+/// A short summary of a service's state.
 fn summary(service: &ServiceView, tasks: &[TaskView]) -> String {
     let mut text = if service.removing {
         format!("{} left", service.ready)
@@ -190,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// A job of three tasks, of which the first one was started again so often and is not ready.
+    /// A job of three tasks, the first of which has restarted `restarts` times and is not ready.
     fn job(completed: u32, failed: u32, restarts: u32, max_attempts: Option<u32>) -> StackStatus {
         let node = stack_model::NodeId::from_bits(1);
         let status = json!({
@@ -226,7 +228,7 @@ mod tests {
         assert_eq!(judge(&job(2, 0, 0, None)), Verdict::Wait(None));
         assert_eq!(judge(&job(3, 0, 0, None)), Verdict::Done);
         assert!(matches!(judge(&job(2, 1, 0, None)), Verdict::Failed { .. }));
-        // As often as the user allows; else three restarts are enough to see.
+        // An explicit retry limit applies if set; otherwise three restarts count as failure.
         assert_eq!(judge(&job(2, 0, 5, Some(9))), Verdict::Wait(None));
         assert!(matches!(judge(&job(2, 0, 5, None)), Verdict::Failed { .. }));
     }

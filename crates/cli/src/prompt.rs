@@ -1,4 +1,4 @@
-//! Questions to a person at a terminal.
+//! Interactive terminal prompts.
 
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::os::fd::AsFd as _;
@@ -8,10 +8,10 @@ use nix::sys::termios::{self, LocalFlags, SetArg};
 use crate::failure::{ExitCode, Failure};
 use crate::output;
 
-/// Asks for a confirmation. `without`: how the command runs without a question.
+/// Asks for confirmation. `without` is the hint on how to skip the prompt.
 pub fn is_confirmed(question: &str, without: &str) -> Result<bool, Failure> {
     if !std::io::stdin().is_terminal() {
-        let failure = Failure::new(ExitCode::Usage, "a confirmation is necessary, and standard input is no terminal");
+        let failure = Failure::new(ExitCode::Usage, "confirmation is required, but standard input is not a terminal");
         return Err(failure.with_hint(without));
     }
     output::story(&format!("{question} [y/N]"));
@@ -25,11 +25,13 @@ fn is_yes(answer: &str) -> bool {
     matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes")
 }
 
-/// Asks for a text that the terminal does not show. `without`: how the command runs without a question.
+/// Reads a string without echoing it. `without` is the hint on how to skip the prompt.
 pub fn secret(question: &str, without: &str) -> Result<String, Failure> {
     let terminal = std::fs::OpenOptions::new().read(true).write(true).open("/dev/tty");
     let Ok(mut terminal) = terminal else {
-        return Err(Failure::new(ExitCode::Usage, "there is no terminal to ask for the passphrase").with_hint(without));
+        return Err(
+            Failure::new(ExitCode::Usage, "cannot prompt for the passphrase without a terminal").with_hint(without)
+        );
     };
     write!(terminal, "{question}: ")?;
     let before = termios::tcgetattr(terminal.as_fd()).map_err(std::io::Error::from)?;

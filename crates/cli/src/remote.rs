@@ -1,5 +1,5 @@
-//! Installs hosts over ssh: copies the programs, runs the installer, joins the cluster. It uses the user's ssh client with its
-//! keys and settings.
+//! Installs hosts over ssh: copies the binaries, runs the installer and joins the cluster. Uses the user's ssh client,
+//! keys and configuration.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -9,10 +9,10 @@ use std::process::{Command, Stdio};
 
 use crate::failure::{ExitCode, Failure};
 
-/// What runs on the host.
+/// The script that runs on the host.
 const SCRIPT: &str = include_str!("remote/install.sh");
 const PROGRAMS: [&str; 4] = ["stack", "stackd", "stack-shim", "stack-tunnel"];
-/// What `deploy/install` puts in place beside the programs.
+/// The files that `deploy/install` installs in addition to the binaries.
 const FILES: [(&str, &str); 5] = [
     ("install", include_str!("../../../deploy/install")),
     ("stackd.toml", include_str!("../../../deploy/stackd.toml")),
@@ -21,11 +21,11 @@ const FILES: [(&str, &str); 5] = [
     ("modules-load.d/stack.conf", include_str!("../../../deploy/modules-load.d/stack.conf")),
 ];
 
-/// Where a host is, as `ssh://[USER@]HOST[:PORT]`.
+/// A host given as `ssh://[USER@]HOST[:PORT]`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Target {
     user: Option<String>,
-    /// Its name or address.
+    /// Host name or IP address.
     pub host: String,
     port: Option<u16>,
 }
@@ -53,37 +53,36 @@ impl std::str::FromStr for Target {
     }
 }
 
-/// What a host does once the programs are there.
+/// What the host does after installation.
 #[derive(Debug)]
 pub enum Task {
-    /// It enters a cluster: the flags and addresses of `stack cluster join`.
+    /// Join a cluster with `stack cluster join`.
     Join {
-        /// Lets it in. It goes through the connection, and stands in no command line.
+        /// The join token. Sent over the connection, so it never appears on a command line.
         token: String,
-        /// The rest.
+        /// The flags and addresses for `stack cluster join`.
         arguments: Vec<String>,
     },
-    /// It makes a cluster and prints a context.
+    /// Create a cluster and print a context.
     Create {
-        /// The operator.
         operator: String,
         /// The flags of `stack cluster init`.
         arguments: Vec<String>,
     },
 }
 
-/// Pure. A word as every shell takes it.
+/// Pure. Quotes an argument for any shell.
 fn quoted(word: &str) -> String {
     format!("'{}'", word.replace('\'', r"'\''"))
 }
 
-/// Pure. The command for the login shell of the host, whatever shell that is.
+/// Pure. The remote command line, valid in any login shell.
 fn command_line(processor: &str, task: &Task) -> String {
     let (name, words): (&str, Vec<&String>) = match task {
         Task::Join { arguments, .. } => ("join", arguments.iter().collect()),
         Task::Create { operator, arguments } => ("create", std::iter::once(operator).chain(arguments).collect()),
     };
-    // Who is not root becomes it, without a question: the connection has no terminal.
+    // Non-root users run it with `sudo -n`, because the connection has no terminal for a password prompt.
     let as_root = r#"if [ "$(id -u)" = 0 ]; then exec sh -c "$@"; else exec sudo -n sh -c "$@"; fi"#;
     let mut line = format!("exec sh -c {} sh {} sh {}", quoted(as_root), quoted(SCRIPT), quoted(processor));
     for word in std::iter::once(name).chain(words.into_iter().map(String::as_str)) {
@@ -93,7 +92,7 @@ fn command_line(processor: &str, task: &Task) -> String {
     line
 }
 
-/// The processor that a program is for, as `uname -m` names it.
+/// The CPU architecture of a binary, in `uname -m` notation.
 fn processor_of(program: &Path) -> std::io::Result<Option<&'static str>> {
     let mut header = [0; 20];
     File::open(program)?.read_exact(&mut header)?;
@@ -104,7 +103,7 @@ fn processor_of(program: &Path) -> std::io::Result<Option<&'static str>> {
     })
 }
 
-/// Where the programs are: as told, else beside this one.
+/// Finds the binaries in `from`, or else next to this one.
 fn find_programs(from: Option<PathBuf>) -> Result<(PathBuf, &'static str), Failure> {
     let directory = match from {
         Some(directory) => directory,
@@ -114,13 +113,15 @@ fn find_programs(from: Option<PathBuf>) -> Result<(PathBuf, &'static str), Failu
     if !missing.is_empty() {
         let message = format!("{} has no {}, which every host needs", directory.display(), missing.join(", "));
         return Err(Failure::new(ExitCode::Failed, message).with_hint(
-            "name their directory with --from: `bin` of a release, or `target/release` after `make build`",
+            "pass their directory with --from: `bin` of a release, or `target/release` after `make build`",
         ));
     }
     let daemon = directory.join("stackd");
     match processor_of(&daemon) {
         Ok(Some(processor)) => Ok((directory, processor)),
-        Ok(None) => Err(Failure::new(ExitCode::Failed, format!("{} is no program for a host", daemon.display()))),
+        Ok(None) => {
+            Err(Failure::new(ExitCode::Failed, format!("{} is not a binary that a host can run", daemon.display())))
+        }
         Err(error) => Err(Failure::new(ExitCode::Failed, format!("cannot read {}: {error}", daemon.display()))),
     }
 }
@@ -142,10 +143,10 @@ fn write_archive(to: impl Write, programs: &Path) -> std::io::Result<()> {
     archive.into_inner()?.flush()
 }
 
-/// Installs the programs on a host, starts the daemon and does the task. Gives back what the task printed.
+/// Installs the binaries on a host, starts the daemon and runs `task`. Returns the task's output.
 ///
 /// # Errors
-/// When ssh cannot reach the host, or something fails there: why stands on standard error already.
+/// Fails if ssh cannot reach the host or a remote step fails. The details are already on stderr.
 pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<String, Failure> {
     let (programs, processor) = find_programs(from)?;
     let mut arguments: Vec<OsString> = Vec::new();
@@ -171,18 +172,18 @@ pub fn set_up(target: &Target, from: Option<PathBuf>, task: &Task) -> Result<Str
     let failure = |why: String| Failure::new(ExitCode::Failed, format!("{} was not set up: {why}", target.host));
     if !output.status.success() {
         return Err(match output.status.code() {
-            Some(255) => failure("ssh does not reach it".to_owned()).with_hint(format!(
+            Some(255) => failure("ssh cannot connect to it".to_owned()).with_hint(format!(
                 "`ssh {}` shows the reason; users other than root need passwordless `sudo`",
                 target.host
             )),
-            _ => failure(format!("{}; its own words stand above", output.status)),
+            _ => failure(format!("{}; see its output above", output.status)),
         });
     }
-    // A host that has all it wants may leave the rest unread.
+    // The host may close the stream once it has read all that it needs.
     if let Err(error) = sent {
-        return Err(failure(format!("the programs could not be sent: {error}")));
+        return Err(failure(format!("could not send the binaries: {error}")));
     }
-    String::from_utf8(output.stdout).map_err(|_| failure("its answer is no text".to_owned()))
+    String::from_utf8(output.stdout).map_err(|_| failure("its output is not valid UTF-8".to_owned()))
 }
 
 #[cfg(test)]
@@ -213,8 +214,8 @@ mod tests {
     }
 
     #[test]
-    fn a_host_gets_every_word_as_it_was_written() {
-        // The script stands between two quotes as it is.
+    fn arguments_reach_the_host_unchanged() {
+        // The script is embedded verbatim between single quotes.
         assert!(!SCRIPT.contains('\''));
         let word = "it's $HOME `id` \"x\" \\";
         let shown = Command::new("sh").args(["-c", &format!("printf %s {}", quoted(word))]).output().unwrap();
@@ -222,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_stands_in_no_command_line() {
+    fn the_token_is_not_on_the_command_line() {
         let task = Task::Join { token: "very-secret".into(), arguments: vec!["192.0.2.1:4600".into()] };
         let line = command_line("x86_64", &task);
         assert!(line.ends_with("'x86_64' 'join' '192.0.2.1:4600'") && !line.contains("very-secret"));

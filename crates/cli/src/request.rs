@@ -1,4 +1,4 @@
-//! The connection of one run: its context and request id.
+//! The session of one CLI invocation: its context and request id.
 
 use std::cell::OnceCell;
 use std::path::PathBuf;
@@ -12,12 +12,12 @@ use crate::commands::names::suggest_node;
 use crate::context::Contexts;
 use crate::failure::{ExitCode, Failure};
 
-/// For everything that the controllers answer at once.
+/// Timeout for requests that controllers answer immediately.
 pub const QUICK: Duration = Duration::from_secs(15);
-/// For what asks a registry or moves an image.
+/// Timeout for requests that contact a registry or transfer an image.
 pub const SLOW: Duration = Duration::from_secs(15 * 60);
 
-/// The time that a command may take, in all its parts.
+/// The overall time budget of a command.
 #[derive(Debug, Clone, Copy)]
 pub struct Patience {
     pub whole: Duration,
@@ -25,9 +25,9 @@ pub struct Patience {
 }
 
 impl Patience {
-    /// From now on.
+    /// Starts the budget now.
     pub fn new(whole: Duration) -> Self {
-        // Centuries from now, an `Instant` ends.
+        // Clamp the duration so that the `Instant` cannot overflow.
         let whole = whole.min(Duration::from_secs(u64::from(u32::MAX)));
         Self { whole, until: Instant::now() + whole }
     }
@@ -36,30 +36,30 @@ impl Patience {
         self.until.saturating_duration_since(Instant::now())
     }
 
-    /// For one question of those that are answered at once: it is asked however short the time is.
+    /// The timeout for one quick request. Has a minimum, so the request is sent even when time has run out.
     pub fn quick(self) -> Duration {
         self.left().clamp(Duration::from_secs(1), QUICK)
     }
 }
 
-/// What the commands share.
+/// State shared by all commands.
 pub struct Session {
     context: Option<String>,
     socket: Option<PathBuf>,
     /// The user's contexts.
     pub contexts: Contexts,
     request_id: String,
-    /// The client of the cluster, once there is one: it learns where the controllers are.
+    /// The cluster client, created on first use. It tracks the controllers' addresses.
     client: OnceCell<Client>,
 }
 
 impl Session {
-    /// A session that has not connected.
+    /// Creates a session without connecting.
     pub fn new(context: Option<String>, socket: Option<PathBuf>) -> Self {
         Self { context, socket, contexts: Contexts::of_user(), request_id: new_request_id(), client: OnceCell::new() }
     }
 
-    /// A client of the cluster.
+    /// A client for the selected cluster.
     pub fn client(&self) -> Result<Client, Failure> {
         if let Some(client) = self.client.get() {
             return Ok(client.clone());
@@ -69,8 +69,7 @@ impl Session {
         Ok(self.client.get_or_init(|| client).clone())
     }
 
-    /// A client for a command that only reads: without a majority of the controllers it gets what one of them knew last, and
-    /// says so once.
+    /// A client for read-only commands. Without quorum it accepts a stale read from one controller, and warns once.
     pub fn reader(&self) -> Result<Client, Failure> {
         let said = AtomicBool::new(false);
         Ok(self.client()?.with_old_reads(move |old| {
@@ -80,8 +79,8 @@ impl Session {
         }))
     }
 
-    /// Keeps in the context where the controllers are now, when the cluster has said so: the next command finds them though
-    /// those of today are gone.
+    /// Saves the controller addresses that the cluster reported in the context, so later commands still connect after
+    /// the current controllers are gone.
     pub fn learn(&self) {
         let Some(present) = self.client.get().and_then(Client::present_controllers) else { return };
         if let Err(failure) = self.contexts.learn(self.context.as_deref(), self.socket.as_deref(), &present) {
@@ -89,7 +88,7 @@ impl Session {
         }
     }
 
-    /// A client of this machine's daemon, whatever the context.
+    /// A client for the local daemon, regardless of the context.
     pub fn local(&self) -> Result<Client, Failure> {
         let path = self.socket.clone().unwrap_or_else(|| PathBuf::from(crate::context::DEFAULT_SOCKET));
         let client = Client::new(stack_api::Endpoint::Socket(path), None)?;
@@ -97,11 +96,11 @@ impl Session {
     }
 }
 
-/// Pure. What is said of an answer that may be old.
+/// Pure. The note printed for a stale read.
 fn old_note(old: &OldState) -> String {
     let why = match old.missing.as_slice() {
         [] => "the controllers have no leader".to_owned(),
-        missing => format!("the controllers have no majority: {} cannot be reached", missing.join(", ")),
+        missing => format!("the controllers have no quorum: {} cannot be reached", missing.join(", ")),
     };
     format!("{why}; showing the last known state (revision {})", old.revision)
 }
@@ -113,20 +112,20 @@ fn new_request_id() -> String {
     let mut bytes = [0_u8; 8];
     let read = std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut bytes));
     if read.is_err() {
-        // An id is for finding a request in logs; the process and the time tell requests apart well enough.
+        // The id only has to find a request in logs, so the pid and the time are unique enough.
         bytes = (u64::from(std::process::id()) ^ crate::output::now().0.rotate_left(32)).to_le_bytes();
     }
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// The nodes that a command is for: those named, else all that are up.
+/// The nodes that a command applies to: the named ones, or else all that are up.
 pub async fn nodes_for(client: &Client, named: &[String]) -> Result<Vec<NodeView>, Failure> {
     if named.is_empty() {
         let nodes: Vec<NodeView> = client.invoke(routes::NODES, &[], QUICK).await?;
         let (up, down): (Vec<NodeView>, Vec<NodeView>) =
             nodes.into_iter().partition(|node| node.readiness == stack_model::Readiness::Ready);
         for node in down {
-            crate::output::story(&format!("{} is down and left out", node.name));
+            crate::output::story(&format!("{} is down and was skipped", node.name));
         }
         if up.is_empty() {
             return Err(Failure::new(ExitCode::Failed, "no node is up"));

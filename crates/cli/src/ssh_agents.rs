@@ -1,4 +1,4 @@
-//! SSH agents of this machine, for builds on hosts of the cluster. Hosts get answers of agents, and never a key.
+//! Local SSH agents for builds on cluster hosts. Hosts receive agent responses, never keys.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use tokio::process::{Child, Command};
 use crate::failure::{ExitCode, Failure};
 use crate::stack_files::with_home;
 
-/// The most bytes of an answer, as in OpenSSH.
+/// Maximum response size in bytes, as in OpenSSH.
 const LONGEST: u32 = 256 << 10;
 
 /// The agents of one build.
@@ -22,7 +22,7 @@ const LONGEST: u32 = 256 << 10;
 pub struct Agents {
     sockets: BTreeMap<String, PathBuf>,
     connections: BTreeMap<u64, UnixStream>,
-    /// Agents for keys in files. They end with this.
+    /// Agents started for key files. They are killed on drop.
     _started: Vec<(Child, TempDir)>,
 }
 
@@ -31,14 +31,14 @@ fn fail(text: String) -> Failure {
 }
 
 impl Agents {
-    /// Finds them by their names: a socket, a private key, or the agent of the user.
+    /// Resolves each agent name to a socket, a private key, or the user's agent.
     pub async fn find(wanted: &BTreeMap<String, Option<String>>) -> Result<Self, Failure> {
         let mut agents = Self::default();
         for (name, path) in wanted {
             let socket = match path.as_deref().map(with_home) {
                 None => std::env::var_os("SSH_AUTH_SOCK").map(PathBuf::from).ok_or_else(|| {
                     fail(format!("the build needs the SSH agent `{name}`, and SSH_AUTH_SOCK is not set"))
-                        .with_hint("start `ssh-agent`, or name a private key: `ssh: {default: ~/.ssh/id_ed25519}`")
+                        .with_hint("start `ssh-agent`, or specify a private key: `ssh: {default: ~/.ssh/id_ed25519}`")
                 })?,
                 Some(path) => match std::fs::metadata(&path) {
                     Ok(found) if found.file_type().is_socket() => path,
@@ -55,29 +55,29 @@ impl Agents {
     async fn start(&mut self, key: &Path) -> Result<PathBuf, Failure> {
         let missing = |error: io::Error| {
             fail(format!("cannot start `ssh-agent` for {}: {error}", key.display()))
-                .with_hint("install the OpenSSH client, or name the socket of an agent")
+                .with_hint("install the OpenSSH client, or specify an agent socket")
         };
         let directory = tempfile::tempdir().map_err(missing)?;
         let socket = directory.path().join("agent");
-        // Its output is for shells.
+        // Its output is only meant for shells.
         let mut command = Command::new("ssh-agent");
         command.arg("-D").arg("-a").arg(&socket).stdin(Stdio::null()).stdout(Stdio::null()).kill_on_drop(true);
         let mut agent = command.spawn().map_err(missing)?;
         while !socket.exists() {
             if let Some(status) = agent.try_wait().map_err(missing)? {
-                return Err(fail(format!("`ssh-agent` ended with {status}")));
+                return Err(fail(format!("`ssh-agent` exited with {status}")));
             }
             tokio::time::sleep(std::time::Duration::from_millis(5)).await;
         }
         let added = Command::new("ssh-add").arg("-q").arg(key).env("SSH_AUTH_SOCK", &socket).status().await;
         if !added.map_err(missing)?.success() {
-            return Err(fail(format!("`ssh-add` refuses {}", key.display())));
+            return Err(fail(format!("`ssh-add` rejected {}", key.display())));
         }
         self._started.push((agent, directory));
         Ok(socket)
     }
 
-    /// Asks an agent. The messages of a connection need each other.
+    /// Sends a request to an agent. Connections are stateful, so each id keeps its own socket.
     pub async fn ask(&mut self, name: &str, connection: u64, message: &[u8]) -> io::Result<Vec<u8>> {
         let stream = match self.connections.entry(connection) {
             std::collections::btree_map::Entry::Occupied(open) => open.into_mut(),

@@ -19,7 +19,7 @@ use crate::arguments::FileArguments;
 use crate::failure::{ExitCode, Failure};
 use crate::{origin, output};
 
-/// No stack file that a person wrote is larger; a larger one is refused before it is read into memory.
+/// Far larger than any hand-written stack file. Larger files are rejected before they are read into memory.
 const LARGEST_FILE: u64 = 16 * 1024 * 1024;
 
 struct Disk;
@@ -41,7 +41,7 @@ impl Files for Disk {
     }
 }
 
-/// A path of a stack file, which can begin with `~`.
+/// Expands a leading `~` in a path from a stack file.
 pub fn with_home(path: &str) -> PathBuf {
     match path.strip_prefix("~/") {
         Some(rest) => std::env::var_os("HOME").map_or_else(|| PathBuf::from(path), |home| Path::new(&home).join(rest)),
@@ -60,7 +60,7 @@ fn read_text(path: &Path, decode: fn(Vec<u8>) -> Result<String, DecodeError>) ->
     let file = std::fs::File::open(path)?;
     let size = file.metadata()?.len();
     if size > LARGEST_FILE {
-        return Err(std::io::Error::other(format!("it has {size} bytes; at most {LARGEST_FILE} are read")));
+        return Err(std::io::Error::other(format!("it is {size} bytes; the limit is {LARGEST_FILE}")));
     }
     let mut bytes = Vec::new();
     file.take(LARGEST_FILE).read_to_end(&mut bytes)?;
@@ -71,7 +71,7 @@ fn cannot_read(path: &Path, error: &std::io::Error) -> Failure {
     Failure::new(ExitCode::StackFile, format!("cannot read {}: {error}", path.display()))
 }
 
-/// The texts of the files and what surrounds them, read and not yet understood.
+/// The contents of the stack files and their environment, not yet parsed.
 pub struct Gathered {
     texts: Vec<(String, String)>,
     directory: String,
@@ -87,7 +87,7 @@ impl Gathered {
         let mut variables = Variables::of_process(arguments);
         // Shells set it. Compose has it also under sudo, cron and CI runners that do not.
         variables.process.entry("PWD".to_owned()).or_insert_with(|| current.display().to_string());
-        // Which files they are may stand in the first `.env`; theirs may be another one.
+        // The first `.env` may select the files, and their directory may have a different `.env`.
         let first = match (&given, paths.first()) {
             (Some(directory), _) => directory.clone(),
             (None, Some(path)) => directory_of(path, &current)?,
@@ -111,7 +111,7 @@ impl Gathered {
             variables.read(&directory)?;
         }
         if paths.iter().filter(|path| *path == Path::new("-")).count() > 1 {
-            return Err(Failure::new(ExitCode::Usage, "standard input (`-`) can be one of the stack files only"));
+            return Err(Failure::new(ExitCode::Usage, "standard input (`-`) can be used for only one stack file"));
         }
         let mut texts = Vec::new();
         for path in &paths {
@@ -132,12 +132,12 @@ impl Gathered {
         Ok(Self { texts, directory: directory.display().to_string(), environment })
     }
 
-    /// The variables that the files see.
+    /// The variables available for interpolation.
     pub const fn environment(&self) -> &Environment {
         &self.environment
     }
 
-    /// Understands them in one way or another.
+    /// Runs `work` on the files and their environment.
     pub fn with<T>(&self, arguments: &FileArguments, work: impl FnOnce(Source<'_>, &Environment) -> T) -> T {
         let files: Vec<SourceFile<'_>> = self.texts.iter().map(|(name, text)| SourceFile { name, text }).collect();
         let source = Source {
@@ -151,11 +151,11 @@ impl Gathered {
     }
 }
 
-/// What stack files ask for.
+/// The result of parsing stack files.
 pub struct Asked {
-    /// The deploy, with the place that the files are at.
+    /// The deploy request, including the origin of the files.
     pub request: DeployRequest,
-    /// The images that are built.
+    /// The images to build.
     pub builds: Vec<Build>,
     /// The paths of relative mounts.
     pub mounted_paths: Vec<stack_stackfile::MountedPath>,
@@ -184,7 +184,7 @@ pub fn read(arguments: &FileArguments) -> Result<Asked, Failure> {
     }
 }
 
-/// Prints diagnostics for people.
+/// Prints diagnostics in human-readable form.
 pub fn tell(diagnostics: &[Diagnostic]) {
     if !diagnostics.is_empty() {
         output::story(render_all(diagnostics).trim_end());
@@ -198,21 +198,21 @@ pub fn refused(diagnostics: &[Diagnostic]) -> Failure {
     Failure::new(ExitCode::StackFile, format!("{errors} {noun} in the stack file; nothing was changed"))
 }
 
-/// The nearest default file at or above a directory, with the one that overrides it.
+/// The nearest default file in or above a directory, plus its override file.
 fn default_files(start: &Path) -> Result<Vec<PathBuf>, Failure> {
     for directory in start.ancestors() {
         let chosen = choose::defaults(&|name| directory.join(name).is_file());
         let Some(file) = chosen.file else { continue };
         if !chosen.passed_over.is_empty() {
-            output::story(&format!("{file} is taken, and not {}", chosen.passed_over.join(", ")));
+            output::story(&format!("using {file} and ignoring {}", chosen.passed_over.join(", ")));
         }
         return Ok([Some(file), chosen.over].into_iter().flatten().map(|name| directory.join(name)).collect());
     }
-    Err(Failure::new(ExitCode::StackFile, "there is no stack file here, and none above")
-        .with_hint(format!("name one, or make one of {}", choose::DEFAULT_NAMES.join(", "))))
+    Err(Failure::new(ExitCode::StackFile, "there is no stack file in this directory or any parent")
+        .with_hint(format!("specify a file, or create one of {}", choose::DEFAULT_NAMES.join(", "))))
 }
 
-/// The absolute directory that relative paths in the files start from; the working directory for standard input.
+/// The absolute base directory for relative paths in the files; the working directory for stdin.
 fn directory_of(path: &Path, current: &Path) -> Result<PathBuf, Failure> {
     if path == Path::new("-") {
         return Ok(current.to_owned());
@@ -223,12 +223,12 @@ fn directory_of(path: &Path, current: &Path) -> Result<PathBuf, Failure> {
 
 /// The variables that stack files can refer to.
 struct Variables {
-    /// Of the process: these win.
+    /// The process environment, which takes precedence.
     process: BTreeMap<String, String>,
     files: BTreeMap<String, String>,
-    /// Files in place of `.env`, which must be there.
+    /// Files to read instead of `.env`. They must exist.
     named: Option<Vec<PathBuf>>,
-    /// Whether `.env` is read where no files are named.
+    /// Whether to read `.env` if no files are named.
     default: bool,
 }
 
@@ -250,7 +250,7 @@ impl Variables {
         self.process.get(name).or_else(|| self.files.get(name)).map(String::as_str)
     }
 
-    /// Reads the named files, or the `.env` of a directory; what an earlier directory's said stays.
+    /// Reads the named files, or a directory's `.env`. Values from an earlier directory take precedence.
     fn read(&mut self, directory: &Path) -> Result<(), Failure> {
         let (paths, required) = match &self.named {
             Some(named) => (named.clone(), true),
@@ -279,7 +279,7 @@ impl Variables {
     }
 }
 
-/// A `.env` that is a directory is one for another tool.
+/// A `.env` directory belongs to another tool, so it counts as absent.
 fn is_absent(error: &std::io::Error) -> bool {
     matches!(error.kind(), std::io::ErrorKind::NotFound | std::io::ErrorKind::IsADirectory)
 }

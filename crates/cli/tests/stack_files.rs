@@ -1,5 +1,5 @@
-//! The verbs that need no cluster, run as a user runs them: which files and variables are read, what is printed, and with
-//! which code the program ends.
+//! Runs the commands that need no cluster as a user would, and checks which files and variables are read, the output
+//! and the exit code.
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "a test")]
 
@@ -50,7 +50,7 @@ impl Project {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// The images that `stack config` finds, which tell the files that were read.
+    /// The images that `stack config` prints, which reveal the files that were read.
     fn images(&self, arguments: &[&str], variables: &[(&str, &str)]) -> String {
         self.data(&[&["config", "--images"], arguments].concat(), variables).trim().replace('\n', " ")
     }
@@ -79,20 +79,20 @@ fn the_nearest_default_file_and_its_override_are_found_upwards() {
     assert_eq!(project.images(&[], &[]), "over:1");
     let deep = project.command(&["config", "--images"], &[]).current_dir(project.path("deep/er")).output().unwrap();
     assert_eq!(String::from_utf8_lossy(&deep.stdout), "over:1\n");
-    // A file that is named is read alone.
+    // An explicitly named file gets no override.
     assert_eq!(project.images(&["-f", "compose.yaml"], &[]), "base:1");
     std::fs::write(project.path("stack.yml"), file("stack:1")).unwrap();
     assert_eq!(project.images(&[], &[]), "stack:1");
-    assert!(told(&project.run(&["check"], &[])).contains("stack.yml is taken, and not compose.yaml"));
+    assert!(told(&project.run(&["check"], &[])).contains("using stack.yml and ignoring compose.yaml"));
     assert_eq!(project.json(&[], &[])["name"], "shop");
 }
 
 #[test]
-fn no_file_at_all_is_said() {
+fn a_missing_stack_file_is_reported() {
     let empty = Project::new(&[]);
     let output = empty.run(&["check"], &[]);
     assert_eq!(output.status.code(), Some(3));
-    assert!(told(&output).contains("there is no stack file here"), "{}", told(&output));
+    assert!(told(&output).contains("there is no stack file in this directory"), "{}", told(&output));
     let output = empty.run(&["deploy", "absent.yml"], &[]);
     assert_eq!(output.status.code(), Some(3));
     assert!(told(&output).contains("cannot read absent.yml"), "{}", told(&output));
@@ -100,13 +100,13 @@ fn no_file_at_all_is_said() {
 }
 
 #[test]
-fn compose_file_names_the_files_for_every_verb() {
+fn compose_file_selects_the_files_for_every_command() {
     let project =
         Project::new(&[("a.yml", &file("a:1")), ("b/b.yml", "services: {db: {image: 'b:1', volumes: ['./x:/x']}}")]);
     let both = [("COMPOSE_FILE", "a.yml:b/b.yml")];
     assert_eq!(project.images(&[], &both), "a:1 b:1");
     assert_eq!(project.images(&[], &[("COMPOSE_FILE", "a.yml|b/b.yml"), ("COMPOSE_PATH_SEPARATOR", "|")]), "a:1 b:1");
-    // Relative paths start from the first file's directory.
+    // Relative paths are resolved against the first file's directory.
     let source = |value: serde_json::Value| value["services"]["db"]["volumes"][0]["source"].clone();
     assert_eq!(source(project.json(&[], &both)), project.path("x").to_str().unwrap());
     let turned = [("COMPOSE_FILE", "b/b.yml:a.yml")];
@@ -114,10 +114,10 @@ fn compose_file_names_the_files_for_every_verb() {
     assert_eq!(source(project.json(&["--project-directory", "."], &turned)), project.path("x").to_str().unwrap());
     // The command line wins.
     assert_eq!(project.images(&["a.yml"], &both), "a:1");
-    // It may stand in `.env`.
+    // It can also be set in `.env`.
     std::fs::write(project.path(".env"), "COMPOSE_FILE=a.yml\n").unwrap();
     assert_eq!(project.images(&[], &[]), "a:1");
-    // Deploy and plan find the same files: they fail for want of a daemon, after they have read them.
+    // Deploy and plan find the same files: they read them, then fail because there is no daemon.
     let absent = [("COMPOSE_FILE", "a.yml:absent.yml")];
     for verb in ["deploy", "plan", "check", "config"] {
         let output = project.run(&[verb], &absent);
@@ -157,7 +157,7 @@ fn variables_come_from_the_process_then_from_files() {
 }
 
 #[test]
-fn the_project_s_own_environment_file_is_read_where_the_files_are_found_above() {
+fn the_project_env_file_is_read_when_the_files_are_in_a_parent_directory() {
     let project = Project::new(&[
         ("compose.yaml", "services: {web: {image: 'a:${A:-none}-${B:-none}'}}"),
         (".env", "A=above\nB=above\n"),
@@ -183,7 +183,7 @@ fn names_and_profiles_come_from_variables_too() {
         (&["--profile", "debug"][..], &[][..]),
         (&["--profile", "*"], &[]),
         (&[], &[("COMPOSE_PROFILES", "x,debug")]),
-        // A service that is named needs no profile.
+        // An explicitly named service needs no profile.
         (&["--service", "debug", "--service", "web"], &[]),
     ] {
         assert_eq!(project.images(arguments, variables), "a:1 d:1", "{arguments:?}");
@@ -221,13 +221,13 @@ fn config_prints_parts() {
 }
 
 #[test]
-fn the_canonical_file_is_one_again() {
+fn config_output_is_a_valid_stack_file() {
     let project = Project::new(&[("compose.yaml", WHOLE)]);
     let arguments = ["config", "--profile", "*"];
     let once = project.data(&arguments, &[("NEED", "x$y")]);
     std::fs::write(project.path("again.yaml"), &once).unwrap();
     assert_eq!(project.data(&[&arguments[..], &["again.yaml"]].concat(), &[]), once);
-    // Through standard input, and with its variables left alone.
+    // Through stdin, and without interpolation.
     let left = project.data(&[&arguments[..], &["--no-interpolate"]].concat(), &[]);
     assert!(left.contains("${NEED:?must}") && left.contains("pa$$s"), "{left}");
     let mut command = project.command(&["config", "--profile", "*", "-", "-o", "out.yaml"], &[("NEED", "x$y")]);
@@ -239,7 +239,7 @@ fn the_canonical_file_is_one_again() {
 }
 
 #[test]
-fn hashes_change_with_what_runs() {
+fn hashes_change_with_the_task_spec() {
     let hash = |text: &str, arguments: &[&str]| {
         let project = Project::new(&[("compose.yaml", text)]);
         project.data(&[&["config"], arguments].concat(), &[("NEED", "x")])
@@ -260,7 +260,7 @@ fn hashes_change_with_what_runs() {
 }
 
 #[test]
-fn check_is_for_people_and_for_programs() {
+fn check_has_human_and_machine_readable_output() {
     let project = Project::new(&[("good.yml", &file("a:1")), ("bad.yml", "services: {web: {imag: a}}")]);
     let good = project.run(&["check", "good.yml"], &[]);
     assert_eq!(good.status.code(), Some(0));
@@ -284,7 +284,7 @@ fn check_is_for_people_and_for_programs() {
 }
 
 #[test]
-fn the_examples_of_the_repository_are_fine() {
+fn the_repository_examples_are_valid() {
     let examples = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples");
     let mut seen = 0;
     for example in std::fs::read_dir(&examples).unwrap() {
@@ -305,7 +305,7 @@ fn the_examples_of_the_repository_are_fine() {
     assert!(seen >= 1);
 }
 
-/// Answers one request with a plan that knows the digest of every image.
+/// Serves one request with a plan that has a digest for every image.
 fn answer_with_digests(listener: &UnixListener) -> serde_json::Value {
     let (mut stream, _) = listener.accept().unwrap();
     let mut received = Vec::new();
@@ -340,7 +340,7 @@ fn answer_with_digests(listener: &UnixListener) -> serde_json::Value {
 }
 
 #[test]
-fn the_cluster_says_which_digests_images_stand_for() {
+fn image_digests_are_resolved_by_the_cluster() {
     let digest = format!("sha256:{}", "b".repeat(64));
     let text = format!(
         "services: {{web: {{image: 'nginx:1'}}, db: {{image: 'postgres:16@{digest}'}}, x: {{image: 'nginx:1'}}}}"
@@ -353,7 +353,7 @@ fn the_cluster_says_which_digests_images_stand_for() {
     let images = project.data(&arguments, &[]);
     let request = server.join().unwrap();
     assert_eq!(images, format!("nginx:1@sha256:{}\npostgres:16@{digest}\n", "a".repeat(64)));
-    // Nothing would be started by it.
+    // The plan would start no tasks.
     assert_eq!(request["spec"]["services"]["image-0"]["mode"]["replicated"]["replicas"], 0);
     let output = project.run(&["--socket", "/nowhere/stack.sock", "config", "--resolve-image-digests"], &[]);
     assert_eq!(output.status.code(), Some(5));

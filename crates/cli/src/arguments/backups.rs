@@ -20,44 +20,44 @@ pub enum BackupCommand {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Back up a volume now, as its `x-stack-backup` says
+    /// Back up a volume now, as configured in its `x-stack-backup`
     Run {
         /// Full name; `STACK_KEY` in a stack
         volume: String,
     },
-    /// Read a backup of a volume to its end, and compare its digest
+    /// Read a volume backup in full and verify its digest
     Verify(BackupChoice),
-    /// Stop the services of a volume, replace its data by a backup, and start them again
+    /// Stop the services that use a volume, restore its data from a backup, and restart them
     Restore {
         #[command(flatten)]
         choice: BackupChoice,
-        /// Host that gets the data [default: the host of the volume]
+        /// Host to restore the data on [default: the volume's host]
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
 }
 
-/// One backup of a volume.
+/// Selects one backup of a volume.
 #[derive(Debug, Args)]
 pub struct BackupChoice {
     /// Full name; `STACK_KEY` in a stack
     pub volume: String,
-    /// A name of `stack backup ls` [default: the newest, if all are of one series]
+    /// Name from `stack backup ls` [default: the newest, if all belong to one series]
     pub backup: Option<String>,
-    /// Secret key of age, for an encrypted backup
+    /// age identity file, for an encrypted backup
     #[arg(long, value_name = "FILE")]
     pub identity_file: Option<PathBuf>,
     #[command(flatten)]
     pub source: BackupSource,
 }
 
-/// A directory or bucket that this machine reads itself.
+/// A directory or bucket that the client reads directly.
 #[derive(Debug, Args)]
 pub struct BackupSource {
-    /// Read a directory of this machine, or `s3://BUCKET/PREFIX`
+    /// Read from a local directory or `s3://BUCKET/PREFIX`
     #[arg(long, value_name = "DIRECTORY|URL")]
     pub from: Option<String>,
-    /// Server of the bucket [default: Amazon S3]
+    /// S3 endpoint of the bucket [default: Amazon S3]
     #[arg(long, value_name = "URL", requires = "from")]
     pub s3_endpoint: Option<String>,
     /// Region of the bucket [default: us-east-1]

@@ -21,7 +21,7 @@ pub enum ChangeCommand {
         #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
-    /// Replace the tasks of services one after another
+    /// Replace the tasks of services one at a time
     Restart {
         /// `STACK`, `STACK/SERVICE` or a task
         #[arg(required = true, value_name = "NAME")]
@@ -35,7 +35,7 @@ pub enum ChangeCommand {
     },
     /// Stop services until `stack start` or the next deploy
     ///
-    /// The number of replicas, volumes, addresses and ports stay.
+    /// Replica counts, volumes, addresses and ports are preserved.
     Stop {
         /// `STACK` or `STACK/SERVICE`
         #[arg(required = true, value_name = "NAME")]
@@ -59,7 +59,7 @@ pub enum ChangeCommand {
         #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
-    /// List the last versions of a stack
+    /// List the recent versions of a stack
     History {
         /// `STACK`
         #[arg(value_name = "STACK")]
@@ -68,14 +68,14 @@ pub enum ChangeCommand {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Return a stack or service to its former version
+    /// Roll back a stack or service to its previous version
     ///
     /// A second rollback undoes the first one. Volumes keep their data.
     Rollback {
         /// `STACK` or `STACK/SERVICE`
         #[arg(value_name = "NAME")]
         name: String,
-        /// Revision of the version, as `stack history` prints it
+        /// Revision to roll back to, as listed by `stack history`
         #[arg(long, value_name = "REVISION")]
         to: Option<u64>,
         /// Do not wait for completion
@@ -85,18 +85,18 @@ pub enum ChangeCommand {
         #[arg(long, default_value = "5m", value_parser = humantime::parse_duration, value_name = "TIME")]
         timeout: Duration,
     },
-    /// Show what happened in the cluster lately
+    /// Show recent cluster events
     Events {
         /// Only this `STACK`
         #[arg(value_name = "STACK")]
         stack: Option<String>,
-        /// Continue with new events
+        /// Keep streaming new events
         #[arg(short, long)]
         follow: bool,
-        /// Only events of the last TIME
+        /// Only events within the last TIME
         #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
         since: Option<Duration>,
-        /// Output format; `json` prints one object a line
+        /// Output format; `json` prints one object per line
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },

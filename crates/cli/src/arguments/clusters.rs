@@ -14,7 +14,7 @@ use crate::remote::Target;
 pub enum ClusterCommand {
     /// Create a cluster on this host
     Init {
-        /// Address for other hosts
+        /// Address to advertise to other hosts
         #[arg(long, value_name = "ADDRESS:PORT")]
         advertise: Option<SocketAddr>,
         /// Encrypt overlay networks by default
@@ -26,19 +26,19 @@ pub enum ClusterCommand {
     },
     /// Install stack on a host over ssh and create a cluster there
     Create {
-        /// Host; the user is root or has passwordless sudo
+        /// Host; the user must be root or have passwordless sudo
         #[arg(value_name = "ssh://[USER@]HOST[:PORT]")]
         host: Target,
         /// Name of the new context [default: the host's name]
         #[arg(long, value_name = "NAME")]
         name: Option<String>,
-        /// Address for other hosts
+        /// Address to advertise to other hosts
         #[arg(long, value_name = "ADDRESS:PORT")]
         advertise: Option<SocketAddr>,
         /// Encrypt overlay networks by default
         #[arg(long)]
         encrypt_networks: bool,
-        /// Directory of the programs to install [default: that of this program]
+        /// Directory with the binaries to install [default: the directory of this binary]
         #[arg(long, value_name = "DIRECTORY")]
         from: Option<PathBuf>,
     },
@@ -50,7 +50,7 @@ pub enum ClusterCommand {
         /// Join token. Other users of this machine can see it in the process list
         #[arg(long, env = "STACK_JOIN_TOKEN", hide_env_values = true)]
         token: Option<String>,
-        /// Address for other hosts
+        /// Address to advertise to other hosts
         #[arg(long, value_name = "ADDRESS:PORT")]
         advertise: Option<SocketAddr>,
         /// Address of at least one controller
@@ -60,57 +60,57 @@ pub enum ClusterCommand {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Write the state of the cluster, with its keys and secrets, into an encrypted file
+    /// Write the cluster state, including keys and secrets, to an encrypted file
     Backup {
         /// File; `-` is standard output
         #[arg(value_name = "FILE")]
         file: PathBuf,
-        /// Encrypt for the public keys in this file, `age1…`, one in each line
+        /// Encrypt to the public keys in this file (`age1…`, one per line)
         #[arg(long, value_name = "FILE", conflicts_with = "passphrase_file")]
         recipients_file: Option<PathBuf>,
-        /// File with the passphrase [default: ask for it]
+        /// File with the passphrase [default: prompt]
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
         /// Include the images that were built, loaded or pushed to the cluster
         #[arg(long)]
         images: bool,
     },
-    /// Create the cluster of a backup again, with this host as its controller
+    /// Restore a cluster from a backup, with this host as its controller
     Restore {
-        /// File; `-` is standard input. With `--from` a name there [default: the newest]
+        /// File; `-` is standard input. With `--from`, a backup name in that location [default: the newest]
         #[arg(value_name = "FILE", required_unless_present = "from")]
         file: Option<PathBuf>,
         #[command(flatten)]
         source: super::BackupSource,
-        /// Give the images of the backup to a cluster that runs, and change nothing else
+        /// Restore only the backup's images into a running cluster
         #[arg(long, conflicts_with = "advertise")]
         images_only: bool,
-        /// Secret key of a backup that was made for a public key
+        /// Secret key, for a backup encrypted to a public key
         #[arg(long, value_name = "FILE", conflicts_with = "passphrase_file")]
         identity_file: Option<PathBuf>,
-        /// File with the passphrase [default: ask for it]
+        /// File with the passphrase [default: prompt]
         #[arg(long, value_name = "FILE")]
         passphrase_file: Option<PathBuf>,
-        /// Address for other hosts
+        /// Address to advertise to other hosts
         #[arg(long, value_name = "ADDRESS:PORT")]
         advertise: Option<SocketAddr>,
         /// Output format
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Go on with the controller of this host alone after the majority is lost for good
+    /// Make this host the only controller after quorum is permanently lost
     Recover {
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(short, long)]
         yes: bool,
     },
     /// Remove this host from its cluster
     Leave {
-        /// Also with tasks on this host, or without an answer of the cluster
+        /// Leave even if this host has tasks or the cluster is unreachable
         #[arg(long)]
         force: bool,
     },
-    /// Remove the records that hosts keep of the release before an upgrade
+    /// Remove the pre-upgrade records that hosts keep for the previous release
     ConfirmUpgrade,
     /// Print the join token for hosts
     Token {
@@ -124,7 +124,7 @@ pub enum ClusterCommand {
         #[arg(long, short)]
         quiet: bool,
     },
-    /// Show controllers, votes and the leader
+    /// Show controllers, voters and the leader
     Info {
         /// Output format
         #[arg(long, value_enum, default_value_t)]
@@ -132,17 +132,17 @@ pub enum ClusterCommand {
     },
 }
 
-/// As what a host joins.
+/// The role that a host joins with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
 pub enum TokenRole {
-    /// It runs tasks.
+    /// Runs tasks.
     Worker,
-    /// It runs tasks and holds a copy of the cluster's state.
+    /// Runs tasks and stores a replica of the cluster state.
     Controller,
 }
 
 impl TokenRole {
-    /// As it is written.
+    /// The role's command-line spelling.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Worker => "worker",
@@ -150,7 +150,7 @@ impl TokenRole {
         }
     }
 
-    /// The token that lets hosts join so.
+    /// The join token for this role.
     pub fn of(self, tokens: &TokensView) -> &str {
         match self {
             Self::Worker => &tokens.worker,

@@ -10,7 +10,7 @@ use crate::output::Format;
 /// `stack builder`.
 #[derive(Debug, Subcommand)]
 pub enum BuilderCommand {
-    /// List the results in the build caches
+    /// List build cache entries
     Du {
         /// Hosts
         #[command(flatten)]
@@ -19,12 +19,12 @@ pub enum BuilderCommand {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Remove results that no build uses
+    /// Remove cache entries that no build is using
     Prune {
-        /// Size of the results that stay on each host, those that were used last, for example `5GiB`
+        /// Amount of most recently used cache to keep on each host, for example `5GiB`
         #[arg(long, value_name = "SIZE")]
         keep: Option<bytesize::ByteSize>,
-        /// Keep results that were used later than this time ago, for example `7d`
+        /// Keep entries used within this period, for example `7d`
         #[arg(long, value_name = "TIME")]
         older_than: Option<humantime::Duration>,
         /// Hosts
@@ -45,16 +45,16 @@ pub enum ImageCommand {
         #[command(flatten)]
         nodes: NodeArguments,
     },
-    /// Create an image from a tar of a root file system
+    /// Create an image from a root filesystem tarball
     Import {
         /// Tar file; `-` is standard input
         file: PathBuf,
         /// Name of the image
         reference: String,
-        /// Command of its containers, one argument per word
+        /// Default command, one argument per word
         #[arg(long, num_args = 1.., value_name = "WORD", allow_hyphen_values = true)]
         command: Vec<String>,
-        /// Entrypoint of its containers, one argument per word
+        /// Entrypoint, one argument per word
         #[arg(long, num_args = 1.., value_name = "WORD", allow_hyphen_values = true)]
         entrypoint: Vec<String>,
         /// Hosts
@@ -80,13 +80,13 @@ pub enum ImageCommand {
     },
     /// Remove an image
     Rm {
-        /// Name, digest, or start of an id
+        /// Name, digest, or id prefix
         reference: String,
         /// Hosts
         #[command(flatten)]
         nodes: NodeArguments,
     },
-    /// Push an image of this machine to the cluster; layers that the cluster has are not sent
+    /// Push a local image to the cluster, skipping layers that it already has
     Push {
         /// Name of the image
         reference: String,
@@ -94,29 +94,29 @@ pub enum ImageCommand {
         #[arg(short, long, value_name = "FILE")]
         input: Option<PathBuf>,
     },
-    /// Remove images without a name that nothing uses
+    /// Remove unused untagged images
     Prune {
-        /// Also images with a name
+        /// Also remove unused tagged images
         #[arg(short, long)]
         all: bool,
-        /// Keep images that were pushed or loaded later than this time ago, for example `7d`
+        /// Keep images pushed or loaded within this period, for example `7d`
         #[arg(long, value_name = "TIME", default_value = "0s")]
         older_than: humantime::Duration,
         /// Hosts
         #[command(flatten)]
         nodes: NodeArguments,
     },
-    /// Print the steps that made an image
+    /// Show the build history of an image
     History {
-        /// Name, digest, or start of an id
+        /// Name, digest, or id prefix
         reference: String,
         /// Output format
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Check the stored images, and replace damaged parts from other hosts or the registry
+    /// Check stored images and repair corrupt data from other hosts or the registry
     Fsck {
-        /// Change nothing
+        /// Only report; do not repair
         #[arg(long)]
         dry_run: bool,
         /// Hosts
@@ -126,10 +126,10 @@ pub enum ImageCommand {
         #[arg(long, value_enum, default_value_t)]
         format: Format,
     },
-    /// Manage logins of the cluster's registry
+    /// Manage access tokens for the cluster's registry
     #[command(subcommand)]
     Token(ImageTokenCommand),
-    /// Manage rules for signed images
+    /// Manage image signature rules
     #[command(subcommand)]
     Trust(TrustCommand),
 }
@@ -139,9 +139,9 @@ pub enum ImageCommand {
 pub enum ImageTokenCommand {
     /// Create a token and print it
     Create {
-        /// User name of the login
+        /// User name for the token
         name: String,
-        /// Allow pulls alone
+        /// Allow only pulls
         #[arg(long)]
         read_only: bool,
     },
@@ -149,17 +149,17 @@ pub enum ImageTokenCommand {
     Ls(ListArguments),
     /// Remove a token
     Rm {
-        /// User name of the login
+        /// User name of the token
         name: String,
     },
-    /// Print the certificate of the cluster's authority, which clients of the registry have to trust
+    /// Print the cluster's CA certificate, which registry clients must trust
     Certificate,
 }
 
 /// `stack image trust`.
 #[derive(Debug, Subcommand)]
 pub enum TrustCommand {
-    /// Run images only with a cosign signature by this key
+    /// Require images to have a cosign signature from this key
     Add {
         /// Name of the rule
         name: String,

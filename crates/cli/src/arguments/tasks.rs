@@ -14,17 +14,17 @@ use crate::output::Format;
 pub enum TaskCommand {
     /// Print the logs of tasks, merged by time
     Logs(LogsArguments),
-    /// Run a command in a task, on whichever host it is
+    /// Run a command in a task on any host
     Exec(ExecArguments),
     /// Copy files from or to a task
     Cp(CopyArguments),
-    /// Run a command in a new container that is like a service's: migrations, shells
+    /// Run a one-off command, such as a migration or shell, in a new container configured like a service
     Run(RunArguments),
-    /// Lead ports of this machine to ports of a task, published or not
+    /// Forward local ports to a task, whether or not its ports are published
     PortForward(PortForwardArguments),
-    /// Show what services, tasks or nodes use: processors, memory, networks, disks
+    /// Show CPU, memory, network and disk usage of services, tasks or nodes
     Top(TopArguments),
-    /// Connect this terminal to the process of a task
+    /// Attach this terminal to a task's process
     Attach(AttachArguments),
 }
 
@@ -39,13 +39,13 @@ pub struct LogsArguments {
     /// Only the last lines of each task
     #[arg(short = 'n', long, value_name = "LINES")]
     pub tail: Option<u64>,
-    /// Only output of this period, such as `10m`
+    /// Only output from within this period, such as `10m`
     #[arg(long, value_parser = humantime::parse_duration, value_name = "TIME")]
     pub since: Option<Duration>,
     /// Show timestamps
     #[arg(short, long)]
     pub timestamps: bool,
-    /// Do not show the task of each line
+    /// Do not prefix lines with the task name
     #[arg(long)]
     pub no_prefix: bool,
     /// Output format
@@ -53,19 +53,19 @@ pub struct LogsArguments {
     pub format: Format,
 }
 
-/// As Docker's.
+/// Same default as Docker.
 const DETACH_KEYS: &str = "ctrl-p,ctrl-q";
 
 /// `stack exec`.
 #[derive(Debug, Args)]
 pub struct ExecArguments {
-    /// Send standard input
+    /// Forward standard input
     #[arg(short, long)]
     pub interactive: bool,
-    /// Give the command a terminal
+    /// Allocate a TTY
     #[arg(short, long)]
     pub tty: bool,
-    /// Return when the command runs, and let it run
+    /// Run the command in the background
     #[arg(short, long)]
     pub detach: bool,
     /// Run as this user: `USER[:GROUP]`
@@ -74,13 +74,13 @@ pub struct ExecArguments {
     /// Run in this directory
     #[arg(short, long, value_name = "DIRECTORY")]
     pub workdir: Option<String>,
-    /// Set a variable: `NAME=VALUE`, or `NAME` for its value here
+    /// Set an environment variable: `NAME=VALUE`, or `NAME` to pass its local value
     #[arg(short, long, value_name = "VARIABLE")]
     pub env: Vec<String>,
-    /// With all capabilities and no filter of system calls
+    /// Run with all capabilities and no seccomp filter
     #[arg(long)]
     pub privileged: bool,
-    /// Keys that leave the terminal and let the command run
+    /// Key sequence that detaches and leaves the command running
     #[arg(long, value_name = "KEYS", default_value = DETACH_KEYS)]
     pub detach_keys: DetachKeys,
     /// `STACK/SERVICE[.SLOT]`, or a task by its name or id
@@ -93,14 +93,14 @@ pub struct ExecArguments {
 /// `stack attach`.
 #[derive(Debug, Args)]
 pub struct AttachArguments {
-    /// Do not send standard input
+    /// Do not forward standard input
     #[arg(long)]
     pub no_stdin: bool,
-    /// Send the signals that this command gets to the process
+    /// Forward received signals to the process
     #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_value_t = true,
         default_missing_value = "true", action = ArgAction::Set)]
     pub sig_proxy: bool,
-    /// Keys that leave the terminal and let the task run
+    /// Key sequence that detaches and leaves the task running
     #[arg(long, value_name = "KEYS", default_value = DETACH_KEYS)]
     pub detach_keys: DetachKeys,
     /// `STACK/SERVICE[.SLOT]`, or a task by its name or id
@@ -110,10 +110,10 @@ pub struct AttachArguments {
 /// `stack cp`.
 #[derive(Debug, Args)]
 pub struct CopyArguments {
-    /// Keep owners: on this machine those of the task's files, in the task its own user
+    /// Preserve ownership: local copies keep the task's owners, copies in the task belong to its user
     #[arg(short, long)]
     pub archive: bool,
-    /// Copy what a symbolic link leads to
+    /// Follow a symlink in the source path
     #[arg(short = 'L', long)]
     pub follow_link: bool,
     /// `TASK:PATH`, a local path, or `-` for an archive on standard input
@@ -125,10 +125,10 @@ pub struct CopyArguments {
 /// `stack run`.
 #[derive(Debug, Args)]
 pub struct RunArguments {
-    /// Send standard input
+    /// Forward standard input
     #[arg(short, long)]
     pub interactive: bool,
-    /// Give the command a terminal
+    /// Allocate a TTY
     #[arg(short, long)]
     pub tty: bool,
     /// Run as this user: `USER[:GROUP]`
@@ -137,21 +137,21 @@ pub struct RunArguments {
     /// Run in this directory
     #[arg(short, long, value_name = "DIRECTORY")]
     pub workdir: Option<String>,
-    /// Set a variable: `NAME=VALUE`, or `NAME` for its value here
+    /// Set an environment variable: `NAME=VALUE`, or `NAME` to pass its local value
     #[arg(short, long, value_name = "VARIABLE")]
     pub env: Vec<String>,
-    /// Run this program in place of the service's entrypoint
+    /// Override the service's entrypoint
     #[arg(long, value_name = "PROGRAM")]
     pub entrypoint: Option<String>,
-    /// Run on this host; otherwise where the service's data or one of its tasks is
+    /// Run on this host; defaults to one with the service's data or one of its tasks
     #[arg(long)]
     pub node: Option<String>,
-    /// For Docker's sake: the container is always removed
+    /// No effect, for Docker compatibility; the container is always removed
     #[arg(long, hide = true)]
     pub rm: bool,
     /// `STACK/SERVICE`
     pub service: String,
-    /// The command and its arguments; otherwise the service's
+    /// The command and its arguments; defaults to the service's command
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub command: Vec<String>,
 }
@@ -161,17 +161,17 @@ pub struct RunArguments {
 pub struct PortForwardArguments {
     /// `STACK/SERVICE[.SLOT]`, or a task by its name or id
     pub task: String,
-    /// `[ADDRESS:]LOCAL[:REMOTE]`: a port here, and the port of the task. Port 0 here is any free one
+    /// `[ADDRESS:]LOCAL[:REMOTE]`: the local port and the task's port. Local port 0 picks a free port
     #[arg(required = true, value_name = "PORTS")]
     pub ports: Vec<Forwarding>,
 }
 
-/// A port here and the one that it leads to.
+/// A mapping from a local address to a task's port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Forwarding {
-    /// Here.
+    /// The local listen address.
     pub at: SocketAddr,
-    /// Of the task.
+    /// The task's port.
     pub port: u16,
 }
 
@@ -196,13 +196,13 @@ impl FromStr for Forwarding {
             None => (port(ports)?, port(ports)?),
         };
         if remote == 0 {
-            return Err(format!("`{text}` names no port of the task: write LOCAL:REMOTE"));
+            return Err(format!("`{text}` does not specify the task's port: use LOCAL:REMOTE"));
         }
         Ok(Self { at: SocketAddr::new(address, local), port: remote })
     }
 }
 
-/// What a line stands for.
+/// How `stack top` groups its rows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum By {
     /// A service, with all its tasks
@@ -217,12 +217,12 @@ pub enum By {
 /// `stack top`.
 #[derive(Debug, Args)]
 pub struct TopArguments {
-    /// Only of this stack, service or task
+    /// Only this stack, service or task
     pub name: Option<String>,
     /// One line for each service, task or node
     #[arg(long, value_enum, default_value_t)]
     pub by: By,
-    /// Print once, and not again every five seconds
+    /// Print once instead of every five seconds
     #[arg(long)]
     pub no_stream: bool,
     /// Output format

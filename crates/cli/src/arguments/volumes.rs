@@ -16,7 +16,7 @@ pub enum VolumeCommand {
         /// Full name; `STACK_KEY` in a stack
         name: String,
     },
-    /// Write the data of a volume to a tar archive; its containers are paused for the last changes
+    /// Write a volume's data to a tar archive; its containers are paused while the final changes are copied
     Backup {
         /// Full name; `STACK_KEY` in a stack
         name: String,
@@ -29,13 +29,13 @@ pub enum VolumeCommand {
         #[arg(long)]
         live: bool,
     },
-    /// Replace the data of a volume by a tar archive, plain or compressed
+    /// Replace a volume's data with the contents of a tar archive, plain or compressed
     Restore {
         /// Full name; `STACK_KEY` in a stack
         name: String,
         /// Tar archive; `-` is standard input
         file: PathBuf,
-        /// Host that gets the data [default: the host of the volume]
+        /// Host to restore the data on [default: the volume's host]
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
@@ -43,18 +43,18 @@ pub enum VolumeCommand {
     Move {
         /// Full name; `STACK_KEY` in a stack
         name: String,
-        /// Host that gets the volume [default: the best one for its task]
+        /// Destination host [default: the best one for its task]
         #[arg(long, value_name = "NODE")]
         to: Option<String>,
-        /// Do not wait for the end of the move
+        /// Do not wait for the move to finish
         #[arg(short, long)]
         detach: bool,
     },
-    /// Continue with the standby copy of a volume whose host is lost; writes since its last update are lost
+    /// Fail over to the standby copy of a volume whose host is lost; writes since its last update are lost
     Promote {
         /// Full name; `STACK_KEY` in a stack
         name: String,
-        /// Host with the copy [default: that of the newest one]
+        /// Host with the copy [default: the host with the newest copy]
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
@@ -62,17 +62,17 @@ pub enum VolumeCommand {
     Rm {
         /// Full name; `STACK_KEY` in a stack
         name: String,
-        /// Remove only the data of this host
+        /// Remove only the data on this host
         #[arg(long, value_name = "NODE")]
         node: Option<String>,
     },
-    /// Remove volumes without a stack and without a container
+    /// Remove volumes that no stack or container uses
     Prune {
-        /// Do not ask
+        /// Do not prompt for confirmation
         #[arg(short, long)]
         yes: bool,
     },
-    /// Give up the data of a lost host; the waiting task starts elsewhere with an empty volume
+    /// Discard the data on a lost host; the waiting task starts elsewhere with an empty volume
     Forget {
         /// Full name; `STACK_KEY` in a stack
         name: String,

@@ -1,4 +1,4 @@
-//! `stack backup`. Backups are decrypted here, so the secret key reaches no host.
+//! `stack backup`. Backups are decrypted on the client, so the secret key never reaches a host.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -22,7 +22,7 @@ use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::{SLOW, Session};
 
-/// A backup takes as long as its volume is large.
+/// Generous, because backup time grows with the size of the volume.
 const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
 pub fn failed(error: &(dyn std::error::Error + 'static)) -> Failure {
@@ -34,21 +34,21 @@ pub fn place(source: &BackupSource) -> Result<Option<Place>, Failure> {
     let Some(from) = &source.from else { return Ok(None) };
     if !from.starts_with("s3://") {
         if !std::path::Path::new(from).is_dir() {
-            let failure = Failure::new(ExitCode::Usage, format!("`{from}` is no directory of this machine"));
-            return Err(failure.with_hint("a bucket is `s3://BUCKET/PREFIX`"));
+            let failure = Failure::new(ExitCode::Usage, format!("`{from}` is not a local directory"));
+            return Err(failure.with_hint("specify a bucket as `s3://BUCKET/PREFIX`"));
         }
         return Ok(Some(Place::Directory(from.into())));
     }
     let path = source.s3_credentials.as_deref().ok_or_else(|| {
-        Failure::new(ExitCode::Usage, "a bucket needs a key")
-            .with_hint("`--s3-credentials` names a file with ACCESS_KEY:SECRET_KEY")
+        Failure::new(ExitCode::Usage, "a bucket requires credentials")
+            .with_hint("pass `--s3-credentials` with a file that contains ACCESS_KEY:SECRET_KEY")
     })?;
     let address = Address { url: from.clone(), endpoint: source.s3_endpoint.clone(), region: source.s3_region.clone() };
     let bucket = Bucket::new(&address, &key(path, |text| Ok(text.trim_start_matches('\u{feff}').to_owned()))?);
     Ok(Some(Place::Bucket(Box::new(bucket.map_err(|error| failed(&error))?))))
 }
 
-/// The backups in a place whose names begin so.
+/// Lists the backups whose names start with `prefix`.
 pub async fn stored(place: &Place, prefix: &str) -> Result<Vec<StoredBackupView>, Failure> {
     let found = place.list(prefix).await.map_err(|error| failed(&error))?;
     let backups = found.into_iter().filter(|(name, _)| BackupName::parse(name).is_some());
@@ -70,7 +70,7 @@ async fn list(
     Ok(found)
 }
 
-/// Pure. The newest backup. Of several series the newest may be that of an empty volume, so the user has to choose.
+/// Pure. The newest backup. With several series the user must choose, because the newest could be of an empty volume.
 pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a StoredBackupView, Failure> {
     let mut series = BTreeMap::new();
     for (name, backup) in backups.iter().filter_map(|backup| Some((BackupName::parse(&backup.name)?, backup))) {
@@ -85,8 +85,9 @@ pub fn newest<'a>(backups: &'a [StoredBackupView], of: &str) -> Result<&'a Store
         several => {
             let line = |backup: &&StoredBackupView| format!("{} ({})", backup.name, output::bytes(backup.size_bytes));
             let newest = several.iter().map(line).collect::<Vec<_>>().join(", ");
-            let failure = Failure::new(ExitCode::Usage, format!("the backups of {of} are of {} series", several.len()));
-            Err(failure.with_hint(format!("name one. The newest of each: {newest}")))
+            let failure =
+                Failure::new(ExitCode::Usage, format!("the backups of {of} belong to {} series", several.len()));
+            Err(failure.with_hint(format!("specify one. The newest of each series: {newest}")))
         }
     }
 }
@@ -101,13 +102,13 @@ async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteS
         }
     };
     let parts = BackupName::parse(&name).filter(|parts| parts.volume.is_some()).ok_or_else(|| {
-        Failure::new(ExitCode::Usage, format!("`{name}` is not the name of a volume's backup"))
+        Failure::new(ExitCode::Usage, format!("`{name}` is not the name of a volume backup"))
             .with_hint("`stack backup ls` shows the names; `stack volume restore` takes any archive")
     })?;
     let identity = choice.identity_file.as_deref().map(|path| key(path, Key::identities)).transpose()?;
     if parts.is_encrypted && identity.is_none() {
         let failure = Failure::new(ExitCode::Usage, format!("{name} is encrypted"));
-        return Err(failure.with_hint("`--identity-file` names the secret key"));
+        return Err(failure.with_hint("pass the secret key with `--identity-file`"));
     }
     let mut content = match &place {
         Some(place) => place.read(&name).await.map_err(|error| failed(&error))?,
@@ -123,7 +124,7 @@ async fn open(session: &Session, choice: &BackupChoice) -> Result<(String, ByteS
     Ok((name, content))
 }
 
-/// Uploads a backup. If it cannot be read, that is the error, and not the broken connection that follows.
+/// Uploads a backup. A read error takes precedence over the connection error that it causes.
 pub async fn upload<A: DeserializeOwned>(
     client: &Client,
     (route, values): (Route, &[&str]),
@@ -159,7 +160,7 @@ pub async fn run(session: &Session, command: BackupCommand) -> Result<ExitCode, 
             let (name, content) = open(session, &choice).await?;
             let verified: VerifiedBackupView =
                 upload(&session.client()?, (routes::VERIFY_BACKUP, &[]), None::<&()>, (&name, content)).await?;
-            let digest = if verified.has_digest { "its digest is right" } else { "it has no digest" };
+            let digest = if verified.has_digest { "its digest matches" } else { "it has no digest" };
             output::story(&format!("{name} is complete: {} entries, {digest}", verified.entries));
         }
         BackupCommand::Restore { choice, node } => {

@@ -1,4 +1,4 @@
-//! The images of a stack file that `stack build`, `stack deploy` and `stack plan` build. `build_host` does it.
+//! Selects the images that `stack build`, `stack deploy` and `stack plan` build. `build_host` runs the builds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -60,12 +60,12 @@ pub async fn build(session: &Session, mut arguments: BuildArguments) -> Result<E
     Ok(ExitCode::Done)
 }
 
-/// Pure. Whether a build runs although the cluster has its image.
+/// Pure. Whether to rebuild even if the cluster already has the image.
 fn is_anew(build: &Build) -> bool {
     build.no_cache || build.pull || !build.no_cache_stages.is_empty()
 }
 
-/// Pure. Stack files, and names of services. A service has no `/` in its name and no extension of a stack file.
+/// Pure. Splits arguments into stack files and service names. A service name has no `/` and no stack file extension.
 fn divided(words: Vec<PathBuf>) -> (Vec<PathBuf>, Vec<String>) {
     let (mut files, mut services) = (Vec::new(), Vec::new());
     for word in words {
@@ -82,13 +82,13 @@ fn is_stack_file(path: &Path) -> bool {
     matches!(extension.map(str::to_ascii_lowercase).as_deref(), Some("yml" | "yaml" | "json"))
 }
 
-/// Pure. The named services, or all, and those whose images their builds need.
+/// Pure. The named services (or all), plus the services whose images their builds depend on.
 fn needed(builds: &[Build], wanted: &[String]) -> BTreeSet<String> {
     let mut needed: BTreeSet<String> = match wanted {
         [] => builds.iter().map(|build| build.service.to_string()).collect(),
         wanted => wanted.iter().cloned().collect(),
     };
-    // A build comes after those that it needs.
+    // Builds are sorted after their dependencies.
     for build in builds.iter().rev() {
         if needed.contains(build.service.as_str()) {
             let services = build.contexts.values().filter_map(|source| match source {
@@ -104,15 +104,13 @@ fn needed(builds: &[Build], wanted: &[String]) -> BTreeSet<String> {
 /// Which images a deploy builds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
-    /// Those that no registry has.
+    /// Only images that are not in a registry.
     Missing,
-    /// All.
     All,
-    /// None.
     None,
 }
 
-/// Builds the images of a deploy. Services run them whatever their pull policy says about registries.
+/// Builds the images for a deploy. Services use them regardless of their pull policy.
 pub async fn for_deploy(
     client: &Client,
     spec: &mut StackSpec,
@@ -133,7 +131,7 @@ pub async fn for_deploy(
     Ok(())
 }
 
-/// The builds that a deploy needs. An image with a name is not built if its registry has it.
+/// The builds that a deploy needs. A named image is not built if its registry has it.
 pub async fn chosen(client: &Client, builds: &[Build], choice: Choice) -> Result<Vec<Build>, Failure> {
     let mut chosen = Vec::new();
     for build in builds {
@@ -154,7 +152,7 @@ pub async fn chosen(client: &Client, builds: &[Build], choice: Choice) -> Result
     Ok(chosen)
 }
 
-/// Services whose images a deploy would build, each with the reference that stands for the new image in the plan.
+/// The services whose images a deploy would build, each with a placeholder reference for the plan.
 pub async fn for_plan(
     client: &Client,
     spec: &mut StackSpec,
@@ -172,7 +170,7 @@ pub async fn for_plan(
         let Some(service) = spec.services.get_mut(&build.service) else { continue };
         service.container.pull_policy = PullPolicy::Missing;
         if is_changed {
-            // It is no image's digest, so the plan shows another image.
+            // This digest matches no image, so the plan shows an image change.
             let reference = format!("{}@{}", build.image, Digest::of(b"a new build"));
             service.container.image.reference.clone_from(&reference);
             changed.insert(build.service.clone(), reference);
@@ -181,7 +179,7 @@ pub async fn for_plan(
     Ok(changed)
 }
 
-/// Pure. Shows new images in a plan, which have no digest yet.
+/// Pure. Labels the images in a plan that are not built yet and so have no digest.
 pub fn show_in_plan(plan: &mut PlanView, changed: &BTreeMap<ServiceName, String>) {
     for service in &mut plan.services {
         let Some(reference) = changed.get(&service.key.service) else { continue };
@@ -199,7 +197,8 @@ pub fn show_in_plan(plan: &mut PlanView, changed: &BTreeMap<ServiceName, String>
     plan.images.retain(|image| changed.values().all(|reference| *reference != image.reference));
 }
 
-/// Whether the image of a build comes from somewhere else: a registry, or the cluster if there is no Dockerfile here.
+/// Whether the image is available without building: from a registry, or from the cluster if there is no local
+/// Dockerfile.
 async fn is_elsewhere(client: &Client, build: &Build) -> Result<bool, Failure> {
     let has_dockerfile = match &build.dockerfile {
         Dockerfile::File(path) => with_home(path).is_file(),
@@ -211,13 +210,13 @@ async fn is_elsewhere(client: &Client, build: &Build) -> Result<bool, Failure> {
     let name = "stack-build-images";
     let service = json!({"container": {"image": {"reference": build.image}}, "mode": {"replicated": {"replicas": 0}}});
     let spec: StackSpec = serde_json::from_value(json!({"name": name, "services": {"image": service}}))
-        .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot ask for the image: {error}")))?;
+        .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot look up the image: {error}")))?;
     let request = DeployRequest::new(spec, FileContents::default());
     let plan: Result<PlanView, ClientError> =
         client.call(routes::PLAN, &[name], None::<&()>, Some(&request), SLOW).await;
     match plan {
         Ok(plan) => Ok(plan.images.iter().all(|image| image.source == ImageSource::Registry)),
-        // There is none, or the registry does not answer.
+        // The image does not exist, or the registry is unreachable.
         Err(ClientError::Refused(body)) if matches!(body.code, ErrorCode::Upstream | ErrorCode::Unprocessable) => {
             Ok(false)
         }
@@ -255,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_stack_files_or_services() {
+    fn arguments_are_split_into_stack_files_and_services() {
         let words = ["app.yml", "web", "./other", "-", "b.YAML", "my.service"].map(PathBuf::from).to_vec();
         let (files, services) = divided(words);
         assert_eq!(files, ["app.yml", "./other", "-", "b.YAML"].map(PathBuf::from));

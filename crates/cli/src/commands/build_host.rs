@@ -1,4 +1,4 @@
-//! The host that builds the images of a stack. It gets the files that it lacks, and builds only what the cluster does not have.
+//! Runs a stack's builds on one host. Uploads only missing files, and builds only images that the cluster lacks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -27,39 +27,39 @@ use crate::request::{QUICK, nodes_for};
 use crate::ssh_agents::Agents;
 use crate::stack_files::with_home;
 
-/// The most bytes of a Dockerfile or `.dockerignore` file.
+/// Maximum size in bytes of a Dockerfile or `.dockerignore` file.
 const TEXT_LIMIT: u64 = 16 << 20;
-/// The most transfers of a file whose content changes during the transfer.
+/// Maximum upload attempts for a file that changes during the transfer.
 const ATTEMPTS: usize = 3;
 
-/// The answer of an SSH agent that refuses.
+/// The SSH agent protocol's failure response.
 const AGENT_FAILURE: u8 = 5;
 
-/// A directory, and the patterns of what is left out.
+/// A context directory and its ignore patterns.
 type Place = (PathBuf, Vec<u8>);
 
-/// The host that builds.
+/// The host that runs the builds.
 pub struct Host<'a> {
     client: &'a Client,
     node: NodeView,
-    /// The images of the stack's services. Those of builds have a digest, so no registry is asked for them.
+    /// The image of each service. Built images are pinned by digest, so they need no registry lookup.
     images: BTreeMap<ServiceName, String>,
     lists: BTreeMap<Place, FileList>,
-    /// The directories whose files the host has.
+    /// Context directories already uploaded to the host.
     sent: BTreeSet<Place>,
 }
 
-/// What a build needs.
+/// The inputs of a build.
 struct Prepared {
     request: BuildImageRequest,
-    /// The directories, by the name of their context. The main one is the first.
+    /// Context directories by name. The main context comes first.
     places: Vec<(String, Place)>,
-    /// The image, if the cluster has it from the same build.
+    /// The image, if the cluster already has it from an identical build.
     image: Option<Digest>,
 }
 
 impl<'a> Host<'a> {
-    /// The same host for each deploy of a stack, as long as it is up: it has the cache.
+    /// Picks the same host for every deploy of a stack while that host is up, to reuse its cache.
     pub async fn choose(client: &'a Client, spec: &StackSpec, builds: &[Build]) -> Result<Self, Failure> {
         let nodes = nodes_for(client, &[]).await?;
         let platforms: Vec<&[String]> = builds.iter().map(|build| build.platforms.as_slice()).collect();
@@ -79,7 +79,7 @@ impl<'a> Host<'a> {
         })
     }
 
-    /// Whether the cluster has the image of the same build.
+    /// Whether the cluster already has the image from an identical build.
     pub async fn is_built(&mut self, build: &Build) -> Result<bool, Failure> {
         let image = self.prepare(build).await?.image;
         if let Some(image) = &image {
@@ -88,7 +88,7 @@ impl<'a> Host<'a> {
         Ok(image.is_some())
     }
 
-    /// Builds an image, unless the cluster has it from the same build. `anew`: in any case.
+    /// Builds an image unless the cluster has it from an identical build. `anew` forces a rebuild.
     pub async fn build(&mut self, build: &Build, anew: bool) -> Result<(), Failure> {
         let Prepared { mut request, places, image } = self.prepare(build).await?;
         if let Some(image) = image.filter(|_| !anew) {
@@ -109,7 +109,7 @@ impl<'a> Host<'a> {
         Ok(())
     }
 
-    /// Further builds use exactly this image of a service.
+    /// Pins a service's image for subsequent builds.
     fn pin(&mut self, build: &Build, image: &Digest) {
         self.images.insert(build.service.clone(), format!("{}@{image}", build.image));
     }
@@ -139,7 +139,7 @@ impl<'a> Host<'a> {
                     let answer = agents.ask(&message.agent, message.connection, &message.message.0).await;
                     let answer = answer.unwrap_or_else(|error| {
                         output::story(&format!(
-                            "{service}: the SSH agent `{}` does not answer: {error}",
+                            "{service}: the SSH agent `{}` is not responding: {error}",
                             message.agent
                         ));
                         vec![AGENT_FAILURE]
@@ -148,7 +148,7 @@ impl<'a> Host<'a> {
                     let told =
                         self.client.call(routes::NODE_BUILD_AGENT, &[&id], None::<&()>, Some(&answer), QUICK).await;
                     match told {
-                        // The step may have ended meanwhile.
+                        // The step may have finished in the meantime.
                         Err(error) if error.refused().is_some_and(|body| body.code == ErrorCode::Conflict) => {}
                         told => told?,
                     }
@@ -156,10 +156,13 @@ impl<'a> Host<'a> {
                 line => transcript.hear(line).iter().for_each(|line| output::story(line)),
             }
         }
-        Err(Failure::new(ExitCode::Failed, format!("{service}: {} did not say how the build ended", self.node.name)))
+        Err(Failure::new(
+            ExitCode::Failed,
+            format!("{service}: {} did not report the result of the build", self.node.name),
+        ))
     }
 
-    /// Lists the files of a build, and asks the cluster for its image and for those that it begins with.
+    /// Lists the files of a build, and looks up its image and base images in the cluster.
     async fn prepare(&mut self, build: &Build) -> Result<Prepared, Failure> {
         let directory = with_home(&build.context);
         let dockerfile = texts(build, &directory)?;
@@ -223,7 +226,8 @@ impl<'a> Host<'a> {
         Ok(Prepared { request, places, image })
     }
 
-    /// Whether an image of an older release cannot be stale. If the host cannot tell, it is built again.
+    /// Whether an image built by an older release is known to be current. If the host cannot confirm that, it is
+    /// rebuilt.
     async fn trusts_legacy(&self, request: &BuildImageRequest, image: &Digest) -> bool {
         let Some((base, added)) = build_legacy::trusted(request) else { return false };
         let entries = async |reference: &str| {
@@ -234,7 +238,7 @@ impl<'a> Host<'a> {
         entries(base).await.zip(entries(image.as_str()).await).is_some_and(|(before, after)| before + added == after)
     }
 
-    /// Whether no pull has changed the base images of a build on this host. A host without any has no newer one.
+    /// Whether a build's base images on this host are unchanged by pulls. Also true if the host has none of them.
     async fn has_same_bases(
         &self,
         build: &Build,
@@ -261,28 +265,28 @@ impl<'a> Host<'a> {
         Ok(present.is_empty() || KnownBuild::new(&request.identity(), &present) == *known)
     }
 
-    /// The builds in an order in which each comes after those whose images it uses.
+    /// Sorts builds so that each comes after those whose images it uses.
     pub fn in_order(&self, builds: Vec<Build>) -> Result<Vec<Build>, Failure> {
         build_order::sorted(builds, |build| {
-            // The build itself reports a Dockerfile that cannot be read.
+            // An unreadable Dockerfile is reported later by the build itself.
             let file = texts(build, &with_home(&build.context));
             file.map(|file| base_tags(&file.content.0, &options(build, &self.node))).unwrap_or_default()
         })
     }
 
-    /// What the cluster keeps by some names.
+    /// Looks up images in the cluster's registry by name.
     async fn kept(&self, names: impl Iterator<Item = &String>) -> Result<BTreeMap<String, KeptImageView>, Failure> {
         let request = KeptImagesRequest { references: names.cloned().collect() };
         let answer = self.client.call(routes::KEPT_IMAGES, &[], None::<&()>, Some(&request), QUICK).await;
         let kept: Vec<KeptImageView> = match answer {
-            // Controllers of an older release do not know: everything is built.
+            // Older controllers lack this route, so everything is built.
             Err(error) if is_unknown(&error) => Vec::new(),
             answer => answer?,
         };
         Ok(kept.into_iter().map(|image| (image.reference.clone(), image)).collect())
     }
 
-    /// The files of a directory.
+    /// Lists the files of a context directory.
     fn list(&mut self, build: &Build, place: &Place) -> Result<&FileList, Failure> {
         if !self.lists.contains_key(place) {
             let (directory, patterns) = place;
@@ -291,14 +295,14 @@ impl<'a> Host<'a> {
             })?;
             let list = FileList::new(directory, Some(&ignore), self.node.description.protocol >= LISTS_HARD_LINKS)?;
             if !list.left_out.is_empty() {
-                output::story(&format!("{}: left out of the build: {}", build.service, list.left_out.join(", ")));
+                output::story(&format!("{}: excluded from the build: {}", build.service, list.left_out.join(", ")));
             }
             self.lists.insert(place.clone(), list);
         }
-        self.lists.get(place).ok_or_else(|| Failure::new(ExitCode::Failed, "the files of the build are not listed"))
+        self.lists.get(place).ok_or_else(|| Failure::new(ExitCode::Failed, "the build context has not been listed"))
     }
 
-    /// Sends the files of a directory that the host lacks.
+    /// Uploads the context files that the host is missing.
     async fn send(&mut self, build: &Build, place: Place) -> Result<Digest, Failure> {
         let (client, node, is_sent) = (self.client, self.node.clone(), self.sent.contains(&place));
         let (service, id) = (build.service.as_str(), node.id.to_string());
@@ -313,7 +317,7 @@ impl<'a> Host<'a> {
             let answer = client.upload(routes::NODE_BUILD_CONTEXT, &[&id], None::<&()>, lines).await;
             let BuildContextView { context, missing } = answer.map_err(older)?;
             output::story(&format!(
-                "{service}: builds on {}, which lacks {} of {} files",
+                "{service}: building on {}, which lacks {} of {} files",
                 node.name,
                 missing.len(),
                 list.count
@@ -331,7 +335,7 @@ impl<'a> Host<'a> {
             self.sent.insert(place);
             return Ok(context);
         }
-        let text = format!("{service}: files of the build change all the time: {}", changed.join(", "));
+        let text = format!("{service}: files in the build context keep changing: {}", changed.join(", "));
         Err(Failure::new(ExitCode::Failed, text).with_hint("exclude them in `.dockerignore`"))
     }
 }
@@ -344,13 +348,13 @@ fn older(error: ClientError) -> Failure {
     let is_unknown = is_unknown(&error);
     let failure = Failure::from(error);
     if is_unknown {
-        failure.with_hint("hosts of an older release build no stack files: update them first")
+        failure.with_hint("hosts on an older release cannot build stack files: upgrade them first")
     } else {
         failure
     }
 }
 
-/// Pure. The options that decide which images a Dockerfile names. Named contexts are none of them.
+/// Pure. The options that determine which images a Dockerfile references. Named contexts are not included.
 fn options(build: &Build, node: &NodeView) -> Options {
     let description = &node.description;
     let (architecture, os) = (description.architecture.clone(), description.operating_system.clone());
@@ -364,8 +368,8 @@ fn options(build: &Build, node: &NodeView) -> Options {
     }
 }
 
-/// Pure. The images without a digest that a build begins with or copies from, as far as the Dockerfile alone tells. With `pull`, only
-/// those of services: their registries decide about all others.
+/// Pure. The unpinned images that the Dockerfile uses as a base or copies from. With `pull`, only images of services,
+/// because all others are resolved by their registries.
 fn bases(build: &Build, request: &BuildImageRequest, node: &NodeView) -> Vec<String> {
     let named = request.contexts.iter().filter_map(|(name, context)| match context {
         BuildContext::Image { reference } => Some((name, reference)),
@@ -381,7 +385,8 @@ fn bases(build: &Build, request: &BuildImageRequest, node: &NodeView) -> Vec<Str
     bases
 }
 
-/// Pure. Gives images that the cluster keeps their digest. Each host builds with the same ones then, and a new one is a new build.
+/// Pure. Pins base images stored in the cluster by digest, so every host builds from the same ones and a new base
+/// triggers a rebuild.
 fn pin_bases(request: &mut BuildImageRequest, bases: &[String], kept: &BTreeMap<String, KeptImageView>) {
     let mut named = BTreeSet::new();
     for context in request.contexts.values_mut() {
@@ -398,7 +403,7 @@ fn pin_bases(request: &mut BuildImageRequest, bases: &[String], kept: &BTreeMap<
     }
 }
 
-/// Pure. The image that has all names of a build, and the build that made it.
+/// Pure. The image that carries all tags of a build, and the build that produced it.
 fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>) -> Option<(Digest, KnownBuild)> {
     let first = kept.get(request.names.first()?)?;
     let known = KnownBuild(first.build.clone()?);
@@ -408,7 +413,7 @@ fn image_of(request: &BuildImageRequest, kept: &BTreeMap<String, KeptImageView>)
     request.names.iter().all(is_it).then(|| (first.digest.clone(), known))
 }
 
-/// Pure. The host for the builds of a stack. Few builds move when hosts come and go.
+/// Pure. Picks the build host for a stack. The choice rarely changes when hosts join or leave.
 fn best(nodes: Vec<NodeView>, stack: &str, platforms: &[&[String]]) -> Option<NodeView> {
     let suits = |node: &NodeView| {
         platforms.iter().all(|wanted| wanted.is_empty() || wanted.iter().any(|platform| fits(node, platform)))
@@ -431,22 +436,22 @@ fn fits(node: &NodeView, platform: &str) -> bool {
         && parts.next().is_none_or(|name| architecture(name) == node.description.architecture)
 }
 
-/// Reads a small file. None if there is none.
+/// Reads a small file. Returns `None` if it does not exist.
 fn text(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     let fail = |reason: String| Failure::new(ExitCode::Failed, format!("cannot read {}: {reason}", path.display()));
     match std::fs::metadata(path) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
-        Ok(status) if status.len() > TEXT_LIMIT => return Err(fail(format!("it has more than {TEXT_LIMIT} bytes"))),
+        Ok(status) if status.len() > TEXT_LIMIT => return Err(fail(format!("it is larger than {TEXT_LIMIT} bytes"))),
         _ => {}
     }
     std::fs::read(path).map(Some).map_err(|error| fail(error.to_string()))
 }
 
-/// The Dockerfile, and the patterns of what is left out. The Dockerfile's own patterns come first.
+/// Reads the Dockerfile and the ignore patterns. A Dockerfile-specific ignore file takes precedence.
 fn texts(build: &Build, directory: &Path) -> Result<BuildFile, Failure> {
     let service = &build.service;
     if !directory.is_dir() {
-        let text = format!("{service}: the build context {} is no directory", directory.display());
+        let text = format!("{service}: the build context {} is not a directory", directory.display());
         return Err(Failure::new(ExitCode::Failed, text).with_hint("`build.context` is relative to the stack file"));
     }
     let (name, content, own) = match &build.dockerfile {
@@ -456,7 +461,9 @@ fn texts(build: &Build, directory: &Path) -> Result<BuildFile, Failure> {
             let Some(content) = text(&path)? else {
                 let text = format!("{service}: there is no Dockerfile {}", path.display());
                 let failure = Failure::new(ExitCode::Failed, text);
-                return Err(failure.with_hint("`build.dockerfile` names another one, relative to the build context"));
+                return Err(
+                    failure.with_hint("set `build.dockerfile` to use another file, relative to the build context")
+                );
             };
             let name = path.strip_prefix(directory).unwrap_or(&path).display().to_string();
             let mut own = path.into_os_string();

@@ -1,5 +1,5 @@
-//! Pure. Known builds with the first version of cache keys. Their images can be stale, so they count only for Dockerfiles that
-//! give no occasion for it. Those services keep their tasks after an update of the cluster.
+//! Pure. Recognizes builds recorded with version 1 cache keys. Their images can be stale, so they are reused only for
+//! Dockerfiles where that is impossible. Those services keep their tasks across a cluster upgrade.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use stack_model::Digest;
 
 const EPOCH: &str = "SOURCE_DATE_EPOCH";
 
-/// What the cluster stored for a request.
+/// The build identity that the cluster stored for a request.
 pub fn identity(request: &BuildImageRequest) -> Digest {
     let decisive = BuildImageRequest {
         names: Vec::new(),
@@ -23,16 +23,16 @@ pub fn identity(request: &BuildImageRequest) -> Digest {
         credentials: BTreeMap::new(),
         ..request.clone()
     };
-    // Texts, numbers and maps of texts always have a JSON form.
+    // Strings, numbers and string maps always serialize to JSON.
     Digest::of(&serde_json::to_vec(&decisive).unwrap_or_default())
 }
 
-/// If the image cannot be stale: the digest of its base, and the number of entries that the Dockerfile adds to the history. An image
-/// with more entries ran `ONBUILD` instructions, which may be of any kind.
+/// If the image cannot be stale, returns its base digest and the number of history entries that the Dockerfile adds. An
+/// image with more entries ran `ONBUILD` instructions, which could be anything.
 pub fn trusted(request: &BuildImageRequest) -> Option<(&str, usize)> {
     let dockerfile = Dockerfile::parse(&request.dockerfile.content.0).ok()?;
     let (name, BuildContext::Image { reference }) = request.contexts.first_key_value()? else { return None };
-    // The identity has the base only if the request pins it.
+    // The identity covers the base image only if the request pins it.
     let is_pinned = *name == super::build_order::full_name(&dockerfile.stages.first()?.base);
     let (_, base) = reference.split_once('@').filter(|_| is_pinned && !request.arguments.contains_key(EPOCH))?;
     Some((base, safe_instructions(&dockerfile)?))

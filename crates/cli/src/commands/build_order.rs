@@ -1,4 +1,5 @@
-//! Pure. The order of a stack's builds. A Dockerfile can name the image of another service, which the stack file does not show.
+//! Pure. Orders a stack's builds. A Dockerfile can reference another service's image, a dependency that is not visible
+//! in the stack file.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,8 +17,8 @@ fn names(build: &Build) -> impl Iterator<Item = String> {
     std::iter::once(&build.image).chain(&build.tags).map(|name| full_name(name))
 }
 
-/// Makes each use of another build's image a `service:` context, and sorts builds after those that they need. `bases` gives the
-/// full names of the images in a Dockerfile.
+/// Turns each use of another build's image into a `service:` context, and sorts builds after their dependencies.
+/// `bases` returns the full names of the images in a Dockerfile.
 pub fn sorted(mut left: Vec<Build>, bases: impl Fn(&Build) -> BTreeSet<String>) -> Result<Vec<Build>, Failure> {
     let makers: BTreeMap<String, ServiceName> =
         left.iter().flat_map(|build| names(build).map(|name| (name, build.service.clone()))).collect();

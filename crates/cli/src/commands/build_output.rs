@@ -1,12 +1,12 @@
-//! Pure. The output of a build as lines.
+//! Pure. Formats build output as lines.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use stack_api::builds::BuildLine;
 
-/// How many lines of a failed step are repeated if others came after them.
+/// Number of trailing lines of a failed step to repeat if other output followed them.
 const LAST_LINES: usize = 20;
-/// The most bytes of a line. A longer one is divided.
+/// Maximum line length in bytes. Longer lines are split.
 const LONGEST: usize = 16 << 10;
 
 /// The steps of a build.
@@ -16,7 +16,7 @@ pub struct Transcript<'a> {
     /// The name of the Dockerfile.
     file: &'a str,
     steps: BTreeMap<u32, Step>,
-    /// The step that wrote last.
+    /// The step that most recently produced output.
     current: Option<u32>,
     /// The step that failed, and the line of its instruction.
     failed: Option<(u32, u32)>,
@@ -25,13 +25,13 @@ pub struct Transcript<'a> {
 #[derive(Debug, Default)]
 struct Step {
     description: String,
-    /// The beginning of its next line.
+    /// The current incomplete line.
     open: String,
     last: VecDeque<String>,
 }
 
 impl Step {
-    /// The lines that are complete now.
+    /// Appends output and returns the lines that it completes.
     fn write(&mut self, text: &str) -> Vec<String> {
         self.open.push_str(text);
         let mut lines = Vec::new();
@@ -39,7 +39,7 @@ impl Step {
             let rest = self.open.split_off((end + 1).min(self.open.len()));
             let line = std::mem::replace(&mut self.open, rest);
             let line = line.trim_end_matches(['\n', '\r']);
-            // A program that shows its progress begins the line again.
+            // Progress bars redraw the line with `\r`; keep only the last version.
             lines.push(line.rsplit('\r').next().unwrap_or(line).to_owned());
         }
         for line in &lines {
@@ -53,16 +53,15 @@ impl Step {
 }
 
 impl<'a> Transcript<'a> {
-    /// For the image of a service.
     pub fn new(service: &'a str, file: &'a str) -> Self {
         Self { service, file, steps: BTreeMap::new(), current: None, failed: None }
     }
 
-    /// The lines to print.
+    /// Handles a build event and returns the lines to print.
     pub fn hear(&mut self, line: BuildLine) -> Vec<String> {
         let service = self.service;
         match line {
-            BuildLine::Pull { reference } => vec![format!("{service}: pulls {reference}")],
+            BuildLine::Pull { reference } => vec![format!("{service}: pulling {reference}")],
             BuildLine::Warning { text } => text.lines().map(|line| format!("{service}: {line}")).collect(),
             BuildLine::Step { number, description, .. } => {
                 self.steps.entry(number).or_default().description = description;
@@ -84,7 +83,7 @@ impl<'a> Transcript<'a> {
         }
     }
 
-    /// Each time another step writes, its description comes first.
+    /// Prints the step's description first whenever output switches to another step.
     fn write(&mut self, number: u32, text: &str) -> Vec<String> {
         let service = self.service;
         let step = self.steps.entry(number).or_default();
@@ -98,13 +97,13 @@ impl<'a> Transcript<'a> {
     }
 
     fn end(&mut self, number: u32) -> Vec<String> {
-        // A cached step has been told as a whole.
+        // A cached step has already been printed in full.
         let Some(step) = self.steps.get(&number) else { return Vec::new() };
         let rest = if step.open.is_empty() { "" } else { "\n" };
         self.write(number, rest)
     }
 
-    /// The last lines of the step that failed, if others came after them.
+    /// The last lines of the failed step, if other output followed them.
     pub fn last_lines(&self) -> Vec<String> {
         let Some((number, _)) = self.failed.filter(|(number, _)| self.current != Some(*number)) else {
             return Vec::new();
@@ -115,7 +114,7 @@ impl<'a> Transcript<'a> {
         std::iter::once(format!("{service}: {}", step.description)).chain(last).collect()
     }
 
-    /// The failure of the build, with its place.
+    /// Formats the build error with its Dockerfile location.
     pub fn failure(&self, message: &str) -> String {
         match self.failed {
             Some((_, line)) => format!("{}: {}:{line}: {message}", self.service, self.file),
@@ -169,7 +168,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_has_its_place_and_the_last_lines() {
+    fn a_failure_shows_its_location_and_last_lines() {
         let mut transcript = Transcript::new("web", "docker/Dockerfile");
         for line in [step(1, "[1/2] RUN x"), step(2, "[2/2] RUN y"), output(1, "reason\n")] {
             transcript.hear(line);

@@ -44,14 +44,14 @@ pub async fn builder(session: &Session, command: BuilderCommand) -> Result<ExitC
             .await?;
             for (node, PrunedView { removed, freed_bytes }) in pruned {
                 let freed = output::bytes(freed_bytes);
-                output::data(&format!("{}: {} results removed, {freed} freed", node.name, removed.len()));
+                output::data(&format!("{}: {} cache entries removed, {freed} freed", node.name, removed.len()));
             }
             Ok(ExitCode::Done)
         }
     }
 }
 
-/// A result and its host.
+/// A cache entry and its host.
 #[derive(Serialize)]
 struct Row {
     node: String,
@@ -68,6 +68,6 @@ fn show(caches: Vec<(NodeView, Vec<BuildCacheView>)>, format: Format) -> Result<
         let in_use = if cached.in_use { "yes" } else { "no" };
         vec![node.clone(), output::bytes(cached.bytes), in_use.to_owned(), cached.description.clone()]
     })?;
-    output::story(&format!("{} in all", output::bytes(rows.iter().map(|row| row.cached.bytes).sum())));
+    output::story(&format!("{} total", output::bytes(rows.iter().map(|row| row.cached.bytes).sum())));
     Ok(ExitCode::Done)
 }

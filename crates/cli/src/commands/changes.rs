@@ -5,7 +5,6 @@ use crate::commands::{deploy, events, history, restart, stop};
 use crate::failure::{ExitCode, Failure};
 use crate::request::Session;
 
-/// Carries one out.
 pub async fn run(session: &Session, command: ChangeCommand) -> Result<ExitCode, Failure> {
     match command {
         ChangeCommand::Scale { replicas, detach, timeout } => deploy::scale(session, &replicas, detach, timeout).await,

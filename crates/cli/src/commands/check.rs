@@ -51,7 +51,7 @@ pub fn explain(code: &str) -> Result<ExitCode, Failure> {
             Ok(ExitCode::Done)
         }
         None => Err(Failure::new(ExitCode::NotFound, format!("there is no diagnostic `{code}`"))
-            .with_hint("codes look like E0301 and stand in every diagnostic")),
+            .with_hint("codes look like E0301 and appear in every diagnostic")),
     }
 }
 

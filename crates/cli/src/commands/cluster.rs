@@ -79,7 +79,8 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
             output::data(token);
             if !quiet && let Some(controller) = tokens.controllers.first() {
                 output::hint(&format!(
-                    "on the host that is to join as a {role_name}: `stack cluster join --token-file FILE {controller}`"
+                    "to join a host as a {role_name}, run this on it: `stack cluster join --token-file FILE \
+                     {controller}`"
                 ));
             }
         }
@@ -104,7 +105,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
                 )?;
                 if cluster.controllers.len().is_multiple_of(2) {
                     output::hint(
-                        "an even number of controllers survives no more failures than one fewer: use 1, 3 or 5",
+                        "an even number of controllers tolerates no more failures than one fewer would: use 1, 3 or 5",
                     );
                 }
             }
@@ -113,7 +114,7 @@ pub async fn run(session: &Session, command: ClusterCommand) -> Result<ExitCode,
     Ok(ExitCode::Done)
 }
 
-/// Makes a cluster of a host that ssh reaches, and addresses it from now on.
+/// Creates a cluster on a host over ssh and makes it the current context.
 fn create(
     session: &Session,
     host: &Target,
@@ -123,24 +124,26 @@ fn create(
     from: Option<PathBuf>,
 ) -> Result<(), Failure> {
     let name = name.unwrap_or_else(|| host.host.replace(':', "-"));
-    // Before anything is done there.
+    // Check this before changing anything on the host.
     match session.contexts.read(&name) {
         Err(failure) if failure.code == ExitCode::NotFound => {}
         Err(failure) if failure.code == ExitCode::Usage => return Err(failure),
         _ => {
-            let message = format!("there is a context `{name}` already");
-            return Err(Failure::new(ExitCode::Failed, message).with_hint("--name gives the new cluster another one"));
+            let message = format!("context `{name}` already exists");
+            return Err(Failure::new(ExitCode::Failed, message)
+                .with_hint("use --name to choose another name for the new cluster"));
         }
     }
     let mut arguments: Vec<String> = advertise.iter().map(|address| format!("--advertise={address}")).collect();
     arguments.extend(encrypt_networks.then(|| "--encrypt-networks".to_owned()));
     let operator = std::env::var("USER").ok().filter(|user| !user.is_empty()).unwrap_or_else(|| "operator".to_owned());
     let printed = remote::set_up(host, from, &Task::Create { operator, arguments })?;
-    let context: Context = serde_json::from_str(&printed)
-        .map_err(|error| Failure::new(ExitCode::Failed, format!("{} gave no context: {error}", host.host)))?;
+    let context: Context = serde_json::from_str(&printed).map_err(|error| {
+        Failure::new(ExitCode::Failed, format!("{} returned an invalid context: {error}", host.host))
+    })?;
     session.contexts.write(&name, &context)?;
     session.contexts.set_current(Some(&name))?;
-    output::story(&format!("commands now address the new cluster, as context {name}"));
+    output::story(&format!("switched to the new cluster, context {name}"));
     output::hint("`stack node add ssh://HOST --role controller` adds hosts");
     Ok(())
 }

@@ -25,14 +25,14 @@ use crate::output;
 use crate::prompt;
 use crate::request::{QUICK, Session};
 
-/// A large state takes a while.
+/// Timeout for transferring the state, which can be large.
 const STATE: Duration = Duration::from_secs(300);
-/// The daemon starts again in this time.
+/// Timeout for a daemon restart.
 const RESTART: Duration = Duration::from_secs(60);
-/// The tasks of a host that leaves may need their whole time to end.
+/// The tasks of a leaving host may use their full stop grace period.
 const LEAVING: Duration = Duration::from_secs(180);
 
-const WITHOUT_PROMPT: &str = "--passphrase-file names a file with it";
+const WITHOUT_PROMPT: &str = "use --passphrase-file to read it from a file";
 
 fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     let mut content = Vec::new();
@@ -45,11 +45,11 @@ fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     Ok(content)
 }
 
-/// A text of keys or a passphrase, and the name of its source for errors.
+/// Reads and parses a key or passphrase file. Errors name the file.
 pub fn key<T>(path: &Path, parse: impl FnOnce(&str) -> Result<T, KeyError>) -> Result<T, Failure> {
     let content = read_file(path)?;
     let fail = |reason: &dyn std::fmt::Display| Failure::new(ExitCode::Usage, format!("{}: {reason}", path.display()));
-    let text = std::str::from_utf8(&content).map_err(|_| fail(&"this is no text"))?;
+    let text = std::str::from_utf8(&content).map_err(|_| fail(&"not valid UTF-8"))?;
     parse(text).map_err(|error| fail(&error))
 }
 
@@ -69,9 +69,9 @@ pub async fn backup(
         (Some(path), _) => key(path, Lock::recipients)?,
         (None, Some(path)) => key(path, Lock::passphrase)?,
         (None, None) => {
-            let typed_first = prompt::secret("passphrase of the backup", WITHOUT_PROMPT)?;
-            if prompt::secret("the same again", WITHOUT_PROMPT)? != typed_first {
-                return Err(Failure::new(ExitCode::Usage, "the passphrases differ"));
+            let typed_first = prompt::secret("backup passphrase", WITHOUT_PROMPT)?;
+            if prompt::secret("repeat the passphrase", WITHOUT_PROMPT)? != typed_first {
+                return Err(Failure::new(ExitCode::Usage, "the passphrases do not match"));
             }
             typed(&typed_first, Lock::passphrase)?
         }
@@ -87,8 +87,8 @@ pub async fn backup(
     };
     let (mut sealed, mut size) = (stack_backup::seal_stream(content, &lock).map_err(|error| failed(&error))?, 0);
     let broke_off = |error: std::io::Error| {
-        Failure::new(ExitCode::Failed, format!("the backup broke off: {}", chain(&error)))
-            .with_hint("every image needs a host that is up; `stack image ls` shows their hosts")
+        Failure::new(ExitCode::Failed, format!("the backup was interrupted: {}", chain(&error)))
+            .with_hint("every image must be on a host that is up; `stack image ls` shows their hosts")
     };
     while let Some(chunk) = sealed.try_next().await.map_err(broke_off)? {
         size += chunk.len() as u64;
@@ -97,11 +97,11 @@ pub async fn backup(
     destination.finish().map_err(|error| volume_data::failed("write", file, &error))?;
     output::story(&format!("backup of {what}: {}", output::bytes(size)));
     let lacks = if images { "no volumes" } else { "no volumes, and without `--images` no images" };
-    output::hint(&format!("it has {lacks}: `stack volume backup` writes the volumes of services"));
+    output::hint(&format!("it contains {lacks}: use `stack volume backup` to back up volumes"));
     Ok(())
 }
 
-/// A backup of a cluster whose state is read.
+/// A cluster backup whose state section has been read.
 pub struct Opened {
     name: String,
     backup: ClusterBackup,
@@ -140,13 +140,13 @@ pub async fn open(
     let key = match (identity, passphrase) {
         (Some(path), _) => key(path, Key::identities)?,
         (None, Some(path)) => key(path, Key::passphrase)?,
-        (None, None) => typed(&prompt::secret("passphrase of the backup", WITHOUT_PROMPT)?, Key::passphrase)?,
+        (None, None) => typed(&prompt::secret("backup passphrase", WITHOUT_PROMPT)?, Key::passphrase)?,
     };
     let unusable = |reason: String| Failure::new(ExitCode::Failed, format!("{name}: {reason}"));
     let content = stack_backup::open_stream(sealed, key).await.map_err(|error| unusable(chain(&error)))?;
     let (mut content, mut state) = (StreamReader::new(content), Vec::new());
     content.read_until(b'\n', &mut state).await.map_err(|error| unusable(chain(&error)))?;
-    let backup = serde_json::from_slice(&state).map_err(|_| unusable("this is no backup of a cluster".to_owned()))?;
+    let backup = serde_json::from_slice(&state).map_err(|_| unusable("this is not a cluster backup".to_owned()))?;
     let blobs = state.ends_with(b"\n").then(|| ReaderStream::with_capacity(content, 256 << 10).boxed());
     Ok(Opened { name, backup, blobs })
 }
@@ -163,13 +163,16 @@ pub async fn restore(session: &Session, opened: Opened, advertise: Option<Socket
     let (client, made) = (session.local()?, output::ago(opened.backup.created_at, output::now()));
     let request = RestoreRequest { advertise, backup: opened.backup };
     let member = client.call(routes::RESTORE, &[], None::<&()>, Some(&request), STATE).await?;
-    output::story(&format!("the state of {made} ago is restored"));
+    output::story(&format!("restored the state from {made} ago"));
     if opened.blobs.is_some() {
         let restored = restore_images(&client, Opened { backup: request.backup, ..opened }).await;
-        restored.map_err(|failure| failure.with_hint("the cluster runs; `--images-only` repeats this part"))?;
+        restored
+            .map_err(|failure| failure.with_hint("the cluster is running; retry this step with `--images-only`"))?;
     }
     output::hint(
-        "the other hosts join again with `stack cluster token` and `stack cluster join`; their containers go on, and `stack doctor` names those that are newer than the backup. After 10 minutes the tasks of missing hosts start elsewhere; `stack node rm --force` does not wait",
+        "rejoin the other hosts with `stack cluster token` and `stack cluster join`; their containers keep \
+         running, and `stack doctor` lists those that are newer than the backup. Tasks of missing hosts are \
+         rescheduled after 10 minutes, or immediately with `stack node rm --force`",
     );
     Ok(member)
 }
@@ -178,25 +181,25 @@ pub async fn recover(session: &Session, yes: bool) -> Result<(), Failure> {
     let client = session.local()?;
     let view: RecoveryView = client.invoke(routes::RECOVERY, &[], QUICK).await?;
     if view.has_majority {
-        return Err(Failure::new(ExitCode::Failed, "a majority of the controllers works: there is nothing to recover"));
+        return Err(Failure::new(ExitCode::Failed, "the controllers have quorum: there is nothing to recover"));
     }
     let age = output::ago(view.last_change, output::now());
-    output::story(&format!("this host has the state of {age} ago, with {} stacks", view.stacks));
+    output::story(&format!("this host has the state from {age} ago, with {} stacks", view.stacks));
     let rows = view.lost.iter().map(|lost| {
         vec![lost.name.clone(), lost.address.to_string(), if lost.answers { "answers" } else { "silent" }.to_owned()]
     });
     output::story(&output::table(&["LOST CONTROLLER", "ADDRESS", "NOW"], rows));
     if !yes {
-        let question = "Go on without these controllers? They cannot come back with their state.";
-        if !prompt::is_confirmed(question, "`stack cluster recover --yes` goes on without a question")? {
+        let question = "Continue without these controllers? They cannot rejoin with their current state.";
+        if !prompt::is_confirmed(question, "`stack cluster recover --yes` skips the confirmation")? {
             return Err(Failure::new(ExitCode::Failed, "nothing was changed"));
         }
     }
     let before = started(&client).await?;
     let _: MemberView = client.invoke(routes::RECOVER, &[], STATE).await?;
     wait_for_restart(&client, before, |local| local.has_leader).await?;
-    output::story("the cluster takes changes again, with this controller alone");
-    output::hint("`stack cluster token controller` lets others join");
+    output::story("the cluster accepts changes again, with this host as its only controller");
+    output::hint("use `stack cluster token controller` to add more controllers");
     Ok(())
 }
 
@@ -206,7 +209,7 @@ pub async fn leave(session: &Session, force: bool) -> Result<(), Failure> {
     let _: serde::de::IgnoredAny =
         client.call(routes::CLUSTER_LEAVE, &[], None::<&()>, Some(&LeaveRequest { force }), LEAVING).await?;
     wait_for_restart(&client, before, |local| local.member.is_none()).await?;
-    output::story("this host is in no cluster; its volumes and images stay");
+    output::story("this host is no longer in a cluster; its volumes and images are kept");
     Ok(())
 }
 
@@ -215,7 +218,7 @@ pub async fn confirm_upgrade(session: &Session) -> Result<ExitCode, Failure> {
     let mut code = ExitCode::Done;
     for host in hosts {
         match (host.removed, host.problem) {
-            (Some(true), _) => output::story(&format!("{}: the records of the earlier release are removed", host.node)),
+            (Some(true), _) => output::story(&format!("{}: removed the records of the previous release", host.node)),
             (Some(false), _) => output::story(&format!("{}: nothing to remove", host.node)),
             (None, problem) => {
                 code = ExitCode::Failed;
@@ -231,7 +234,7 @@ async fn started(client: &Client) -> Result<Timestamp, Failure> {
     Ok(local.started_at)
 }
 
-/// Waits for the next start of the daemon.
+/// Waits until the daemon has restarted.
 pub async fn wait_for_restart(
     client: &Client,
     before: Timestamp,
@@ -244,7 +247,7 @@ pub async fn wait_for_restart(
             Ok(local) if local.started_at != before && is_done(&local) => return Ok(()),
             Err(error) if Instant::now() >= until => return Err(error.into()),
             Ok(_) if Instant::now() >= until => {
-                return Err(Failure::new(ExitCode::Failed, "stackd does not start again: its log has the reason"));
+                return Err(Failure::new(ExitCode::Failed, "stackd did not restart: see its log for the reason"));
             }
             Ok(_) | Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }

@@ -45,7 +45,7 @@ fn options(arguments: &ConfigArguments) -> CanonicalOptions {
     let interpolate = !arguments.no_interpolate && !arguments.part.variables;
     CanonicalOptions {
         interpolate,
-        // What a variable hides can be neither looked up nor judged.
+        // Uninterpolated values cannot be resolved or validated.
         normalize: !arguments.no_normalize && interpolate,
         resolve_paths: !arguments.no_path_resolution && interpolate,
         check_consistency: !arguments.no_consistency && interpolate,
@@ -89,7 +89,7 @@ fn pretty(value: &serde_json::Value) -> Result<String, Failure> {
     serde_json::to_string_pretty(value).map_err(|error| Failure::new(ExitCode::Failed, error.to_string()))
 }
 
-/// `services` are divided by commas; `*` is all of them.
+/// `services` is a comma-separated list; `*` selects all.
 fn hashes(understood: &Canonical, services: &str) -> Result<String, Failure> {
     let hashes = understood.hashes();
     let wanted: Vec<&str> = services.split(',').map(str::trim).filter(|name| !name.is_empty()).collect();
@@ -135,7 +135,7 @@ fn write(path: &Path, text: &str) -> Result<(), Failure> {
         .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot write {}: {error}", path.display())))
 }
 
-/// What the cluster pins each image to at a deploy, by the image's name: the plan of a stack with no task asks it.
+/// The digest that a deploy would pin each image to, by image name. Obtained by planning a stack without tasks.
 async fn digests(session: &Session, understood: &Canonical) -> Result<BTreeMap<String, String>, Failure> {
     let images = understood.images();
     if images.is_empty() {
@@ -152,7 +152,7 @@ async fn digests(session: &Session, understood: &Canonical) -> Result<BTreeMap<S
         .collect();
     let name = "stack-config-images";
     let spec: StackSpec = serde_json::from_value(json!({"name": name, "services": services}))
-        .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot ask for the images: {error}")))?;
+        .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot resolve the images: {error}")))?;
     let request = DeployRequest::new(spec, FileContents::default());
     let plan: PlanView = session.client()?.call(routes::PLAN, &[name], None::<&()>, Some(&request), SLOW).await?;
     Ok(plan.images.into_iter().map(|image| (image.reference, image.digest.to_string())).collect())

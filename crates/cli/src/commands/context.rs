@@ -40,15 +40,17 @@ pub async fn run(session: &Session, command: ContextCommand) -> Result<ExitCode,
                 certificate: read_text(&certificate)?,
                 key: read_text(&key)?,
             };
-            // What cannot be used is refused now, not at the first command.
+            // Reject an unusable context now rather than at the first command.
             context.client()?;
             contexts.write(&name, &context)?;
-            output::story(&format!("context {name} addresses {}", context.address()));
+            output::story(&format!("context {name} points to {}", context.address()));
         }
         ContextCommand::Export { operator } => {
             let context = new_operator(&session.client()?, &operator).await?;
             output::json(&context)?;
-            output::hint("this holds a private key: keep it secret; `stack context import NAME FILE` reads it");
+            output::hint(
+                "this contains a private key: keep it secret; import it with `stack context import NAME FILE`",
+            );
         }
         ContextCommand::Import { name, file } => {
             let text = read_text(&file)?;
@@ -56,28 +58,28 @@ pub async fn run(session: &Session, command: ContextCommand) -> Result<ExitCode,
                 .map_err(|error| Failure::new(ExitCode::Failed, format!("{}: {error}", file.display())))?;
             context.client()?;
             contexts.write(&name, &context)?;
-            output::story(&format!("context {name} addresses {}", context.address()));
+            output::story(&format!("context {name} points to {}", context.address()));
         }
         ContextCommand::Use { name } => {
             contexts.set_current(name.as_deref())?;
             match name {
-                Some(name) => output::story(&format!("commands now address {name}")),
-                None => output::story("commands now address this machine's daemon"),
+                Some(name) => output::story(&format!("switched to context {name}")),
+                None => output::story("switched to the local daemon"),
             }
         }
         ContextCommand::Rm { name } => {
             if !contexts.remove(&name)? {
                 return Err(Failure::new(ExitCode::NotFound, format!("there is no context `{name}`")));
             }
-            output::story(&format!("context {name} is removed"));
+            output::story(&format!("removed context {name}"));
         }
     }
     Ok(ExitCode::Done)
 }
 
-/// A context with a certificate of its own for `operator`. The private key is made here and goes nowhere else.
+/// Creates a context with a new certificate for `operator`. The private key is generated locally and never sent.
 pub async fn new_operator(client: &Client, operator: &str) -> Result<Context, Failure> {
-    let broken = |error: rcgen::Error| Failure::new(ExitCode::Failed, format!("cannot make a key: {error}"));
+    let broken = |error: rcgen::Error| Failure::new(ExitCode::Failed, format!("cannot generate a key: {error}"));
     let key = rcgen::KeyPair::generate().map_err(broken)?;
     let request = rcgen::CertificateParams::default().serialize_request(&key).map_err(broken)?;
     let request =

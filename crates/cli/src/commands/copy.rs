@@ -1,4 +1,4 @@
-//! `stack cp`: files between this machine and a task, with the rules of `docker cp`.
+//! `stack cp`: copies files between this machine and a task, following the rules of `docker cp`.
 
 use std::fs::{self, File};
 use std::io::{self, IsTerminal as _, Read, Write};
@@ -14,9 +14,9 @@ use crate::commands::names::{Choice, Known};
 use crate::failure::{ExitCode, Failure, chain};
 use crate::request::{QUICK, Session};
 
-/// Pieces of an archive on their way, each of at most this size.
+/// Maximum size of an archive chunk.
 const PIECE: usize = 128 * 1024;
-/// No more pieces wait.
+/// Maximum number of queued chunks.
 const AHEAD: usize = 8;
 
 /// One side of a copy.
@@ -26,7 +26,7 @@ enum Side<'text> {
     Local(&'text str),
 }
 
-/// Pure. A word with a colon names a task, unless it begins as a path does.
+/// Pure. An argument with a colon refers to a task, unless it starts like a path.
 fn side(text: &str) -> Side<'_> {
     match text.split_once(':') {
         Some((task, path)) if !text.starts_with(['/', '.']) => Side::Task(task, path),
@@ -34,12 +34,12 @@ fn side(text: &str) -> Side<'_> {
     }
 }
 
-/// What is copied.
+/// The source of a copy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Source {
     name: String,
     is_directory: bool,
-    /// Only what is in the directory: it was written with `/.` at its end.
+    /// Copy only the directory's contents: the path ended in `/.`.
     contents: bool,
 }
 
@@ -50,25 +50,26 @@ impl Source {
     }
 }
 
-/// Pure. The path that the copy has. `found`: what is at the destination, and whether that is a directory.
+/// Pure. The final path of the copy. `found` is `Some(is_directory)` if the destination exists.
 fn place(source: &Source, destination: &str, found: Option<bool>) -> Result<String, Failure> {
     let refuse = |message: String| Err(Failure::new(ExitCode::Failed, message));
     let has_slash = destination.ends_with('/');
     match found {
         Some(true) if source.contents => Ok(destination.to_owned()),
         Some(true) => Ok(format!("{}/{}", destination.trim_end_matches('/'), source.name)),
-        Some(false) if source.is_directory => refuse(format!("`{destination}` is no directory, and the source is one")),
-        Some(false) if has_slash => refuse(format!("`{destination}` is no directory")),
+        Some(false) if source.is_directory => refuse(format!("`{destination}` is not a directory, but the source is")),
+        Some(false) if has_slash => refuse(format!("`{destination}` is not a directory")),
         None if has_slash && !source.is_directory => refuse(format!("there is no directory `{destination}`")),
         Some(false) | None => Ok(destination.to_owned()),
     }
 }
 
 pub async fn copy(session: &Session, arguments: CopyArguments) -> Result<ExitCode, Failure> {
-    let usage =
-        |message: &str| Failure::new(ExitCode::Usage, message).with_hint("one side is TASK:PATH, the other is local");
+    let usage = |message: &str| {
+        Failure::new(ExitCode::Usage, message).with_hint("one argument must be TASK:PATH and the other a local path")
+    };
     let (task, path, is_from) = match (side(&arguments.source), side(&arguments.destination)) {
-        (Side::Task(..), Side::Task(..)) => return Err(usage("files are not copied from task to task")),
+        (Side::Task(..), Side::Task(..)) => return Err(usage("copying between tasks is not supported")),
         (Side::Local(_), Side::Local(_)) => return Err(usage("neither side names a task")),
         (Side::Task(task, path), Side::Local(_)) => (task, path, true),
         (Side::Local(_), Side::Task(task, path)) => (task, path, false),
@@ -115,7 +116,7 @@ impl There {
     async fn download(&self, path: &str, to: &str, arguments: &CopyArguments) -> Result<(), Failure> {
         if to == "-" {
             if io::stdout().is_terminal() {
-                let failure = Failure::new(ExitCode::Usage, "an archive is not written to a terminal");
+                let failure = Failure::new(ExitCode::Usage, "refusing to write an archive to a terminal");
                 return Err(failure.with_hint("redirect the output, or name a file"));
             }
             let archive = self.archive(path.to_owned()).await?;
@@ -156,7 +157,7 @@ impl There {
         let mut directory = path.to_owned();
         let writing = if from == "-" {
             if io::stdin().is_terminal() {
-                let failure = Failure::new(ExitCode::Usage, "an archive is not read from a terminal");
+                let failure = Failure::new(ExitCode::Usage, "refusing to read an archive from a terminal");
                 return Err(failure.with_hint("name a file, or redirect the input"));
             }
             std::thread::spawn(move || pieces.fill(|to| io::copy(&mut io::stdin().lock(), to).map(drop)))
@@ -180,7 +181,7 @@ impl There {
                 target.push_str("/.");
             }
             let target = target.trim_end_matches('/');
-            // An archive goes into a directory that is there.
+            // An archive is extracted into an existing directory.
             let (above, name) = target.rsplit_once('/').unwrap_or(("", target));
             directory = if above.is_empty() { "/".to_owned() } else { above.to_owned() };
             let name = name.to_owned();
@@ -191,7 +192,7 @@ impl There {
         let body = reqwest::Body::wrap_stream(archive);
         let sent = self.client.upload::<_, ()>(routes::TASK_PUT_FILES, &[&self.task], Some(&query), body).await;
         match (sent, writing.is_finished().then(|| writing.join())) {
-            // What could not be read here broke the request off.
+            // A local read error aborted the request, so report that error.
             (Err(_), Some(Ok(Err(error)))) if error.kind() != io::ErrorKind::BrokenPipe => {
                 Err(Failure::new(ExitCode::Failed, format!("cannot read {from}: {error}")))
             }
@@ -208,7 +209,7 @@ impl There {
     }
 }
 
-/// Reads an archive on a thread of its own.
+/// Reads an archive on a separate thread.
 async fn receive(
     mut archive: impl Stream<Item = Result<impl Into<Vec<u8>>, ClientError>> + Unpin,
     read: impl FnOnce(Archive) -> io::Result<()> + Send + 'static,
@@ -219,7 +220,7 @@ async fn receive(
     while let Some(piece) = archive.next().await {
         let piece = piece.map(Into::into).map_err(|error| io::Error::other(chain(&error)));
         broken = piece.as_ref().err().map(ToString::to_string);
-        // What reads it has enough, or has failed.
+        // The reader has finished or failed.
         if sender.send(piece).await.is_err() || broken.is_some() {
             break;
         }
@@ -227,14 +228,14 @@ async fn receive(
     drop(sender);
     let read = reading.await.unwrap_or_else(|error| Err(io::Error::other(error)));
     match (broken, read) {
-        (Some(reason), _) => Err(Failure::new(ExitCode::Unreachable, format!("the copy broke off: {reason}"))
+        (Some(reason), _) => Err(Failure::new(ExitCode::Unreachable, format!("the copy was interrupted: {reason}"))
             .with_hint("the copy is incomplete; `stack ps` shows the state of the task and its host")),
         (None, Err(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         (None, read) => read.map_err(|error| Failure::new(ExitCode::Failed, chain(&error))),
     }
 }
 
-/// An archive as it comes.
+/// A blocking reader over an incoming archive stream.
 struct Archive {
     pieces: mpsc::Receiver<io::Result<Vec<u8>>>,
     current: io::Cursor<Vec<u8>>,
@@ -255,7 +256,7 @@ impl Read for Archive {
     }
 }
 
-/// The one file of an archive, under another name.
+/// Extracts the only file of an archive under another name.
 fn unpack_file(archive: Archive, target: &Path, keeps: bool) -> io::Result<()> {
     use std::os::unix::fs::PermissionsExt as _;
 
@@ -265,7 +266,7 @@ fn unpack_file(archive: Archive, target: &Path, keeps: bool) -> io::Result<()> {
     if !entry.header().entry_type().is_file() {
         return entry.unpack(target).map(drop);
     }
-    // A link at the destination is followed.
+    // A symlink at the destination is followed.
     let mut file = File::create(target)?;
     io::copy(&mut entry, &mut file)?;
     file.set_permissions(fs::Permissions::from_mode(entry.header().mode()? & 0o777))?;
@@ -277,7 +278,7 @@ fn unpack_file(archive: Archive, target: &Path, keeps: bool) -> io::Result<()> {
     file.set_modified(modified)
 }
 
-/// Writes a file, or a directory with all that is in it, under this name.
+/// Archives a file, or a directory recursively, under `name`.
 fn pack(local: &Path, name: &str, to: &mut dyn Write) -> io::Result<()> {
     let mut archive = tar::Builder::new(to);
     archive.follow_symlinks(false);
@@ -289,7 +290,7 @@ fn pack(local: &Path, name: &str, to: &mut dyn Write) -> io::Result<()> {
     archive.finish()
 }
 
-/// An archive on its way out.
+/// A writer that sends an outgoing archive in chunks.
 struct Pieces(mpsc::Sender<io::Result<Vec<u8>>>);
 
 impl Pieces {
@@ -298,7 +299,7 @@ impl Pieces {
         let mut buffered = io::BufWriter::with_capacity(PIECE, self);
         let written = write(&mut buffered).and_then(|()| buffered.flush());
         if let Err(error) = &written {
-            // The host shall not take a part for the whole.
+            // Abort the stream so the host does not treat a truncated archive as complete.
             let _ = sender.blocking_send(Err(io::Error::new(error.kind(), error.to_string())));
         }
         written

@@ -1,5 +1,5 @@
-//! `stack demo`: a tour on three temporary hosts of this machine. It prints each command before it runs, and needs only the
-//! programs of a release.
+//! `stack demo`: a tour on three temporary local hosts. Prints each command before running it, and needs only the
+//! release binaries.
 
 use std::fs::{self, DirBuilder, File};
 use std::net::Ipv4Addr;
@@ -20,12 +20,12 @@ use crate::failure::{ExitCode, Failure};
 use crate::output;
 
 const APPLICATION: &str = include_str!("../../../../examples/visits/app.yml");
-/// The programs of the application: each is the whole of its image.
+/// The application's binaries. Each is the only file in its image.
 const PROGRAMS: [&str; 2] = ["web", "worker"];
-/// Whatever is waited for is there in this time, or something is wrong.
+/// Timeout for every wait in the demo.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// A task, as `stack ps --format json` has it.
+/// A task in the output of `stack ps --format json`.
 #[derive(Debug, Deserialize)]
 struct Task {
     id: Option<String>,
@@ -37,20 +37,20 @@ struct Task {
     pid: Option<i32>,
 }
 
-/// A host, as `stack dev ls --format json` has it.
+/// A host in the output of `stack dev ls --format json`.
 #[derive(Debug, Deserialize)]
 struct Host {
     address: Ipv4Addr,
     state: String,
 }
 
-/// A node, as `stack node ls --format json` has it.
+/// A node in the output of `stack node ls --format json`.
 #[derive(Debug, Deserialize)]
 struct Node {
     readiness: String,
 }
 
-/// Where the demonstration happens.
+/// The environment that the demo runs in.
 struct Stage {
     program: PathBuf,
     directory: PathBuf,
@@ -59,11 +59,8 @@ struct Stage {
 
 pub async fn run() -> Result<ExitCode, Failure> {
     if !Uid::effective().is_root() {
-        return Err(Failure::new(
-            ExitCode::Failed,
-            "hosts of their own need root: they are namespaces of this machine",
-        )
-        .with_hint("sudo stack demo"));
+        return Err(Failure::new(ExitCode::Failed, "the demo requires root: its hosts are namespaces on this machine")
+            .with_hint("sudo stack demo"));
     }
     let program = std::env::current_exe()?;
     let images = find_programs(&program)?;
@@ -82,15 +79,16 @@ pub async fn run() -> Result<ExitCode, Failure> {
     outcome.and(removed).map(|()| ExitCode::Done)
 }
 
-/// Beside this program as after a build, or where packages put them.
+/// Looks next to this binary (a build tree), then in the package install location.
 fn find_programs(program: &Path) -> Result<PathBuf, Failure> {
     let here = program.parent().unwrap_or(Path::new("/"));
     let places = [here.to_owned(), here.join("../lib/stack")];
     let is_whole = |place: &&PathBuf| PROGRAMS.iter().all(|name| place.join(format!("visits-{name}")).is_file());
     places.iter().find(is_whole).cloned().ok_or_else(|| {
         let message =
-            format!("the programs of the example, visits-web and visits-worker, are not beside {}", program.display());
-        Failure::new(ExitCode::Failed, message).with_hint("a release has them in lib/stack; `make demo` builds them")
+            format!("the example binaries visits-web and visits-worker were not found next to {}", program.display());
+        Failure::new(ExitCode::Failed, message)
+            .with_hint("a release installs them in lib/stack; `make demo` builds them")
     })
 }
 
@@ -115,7 +113,7 @@ impl Stage {
         if status.success() {
             return Ok(());
         }
-        Err(Failure::new(ExitCode::Failed, format!("`stack {}` ended with {status}", arguments.join(" "))))
+        Err(Failure::new(ExitCode::Failed, format!("`stack {}` failed with {status}", arguments.join(" "))))
     }
 
     /// Shows a command of `stack dev` and runs it.
@@ -125,7 +123,7 @@ impl Stage {
         if status.success() {
             return Ok(());
         }
-        Err(Failure::new(ExitCode::Failed, format!("`stack dev {}` ended with {status}", arguments.join(" "))))
+        Err(Failure::new(ExitCode::Failed, format!("`stack dev {}` failed with {status}", arguments.join(" "))))
     }
 
     fn dev_command(&self, arguments: &[&str]) -> Command {
@@ -140,7 +138,7 @@ impl Stage {
             return Err(Failure::new(ExitCode::Failed, String::from_utf8_lossy(&stderr).trim().to_owned()));
         }
         serde_json::from_slice(&stdout)
-            .map_err(|error| Failure::new(ExitCode::Failed, format!("an answer cannot be read: {error}")))
+            .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot parse the command output: {error}")))
     }
 
     async fn tasks(&self) -> Result<Vec<Task>, Failure> {
@@ -152,11 +150,11 @@ impl Stage {
         Ok(hosts.into_iter().filter(|host| host.state == "running").map(|host| host.address).collect())
     }
 
-    /// Waits for tasks of which something holds, and takes the time.
+    /// Waits until the tasks satisfy `holds` and returns the elapsed time.
     async fn wait_for(&self, what: &str, holds: impl Fn(&[Task]) -> bool) -> Result<Duration, Failure> {
         let began = Instant::now();
         while began.elapsed() < PATIENCE {
-            // While a host is lost, the controllers may be without a leader.
+            // The cluster may have no leader while a host is down.
             if self.tasks().await.is_ok_and(|tasks| holds(&tasks)) {
                 return Ok(began.elapsed());
             }
@@ -171,9 +169,11 @@ impl Stage {
             loop {
                 match tokio::time::timeout(Duration::from_secs(2), visit(address)).await {
                     Ok(Ok(text)) => break output::data(&format!("http://{address}:8080/ {}", text.trim_end())),
-                    // A host may be just coming back.
+                    // The host may still be restarting.
                     _ if began.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(100)).await,
-                    _ => return Err(Failure::new(ExitCode::Failed, format!("http://{address}:8080/ does not answer"))),
+                    _ => {
+                        return Err(Failure::new(ExitCode::Failed, format!("http://{address}:8080/ is not responding")));
+                    }
                 }
             }
         }
@@ -197,11 +197,11 @@ impl Stage {
 
     async fn play(&self, images: &Path) -> Result<(), Failure> {
         let ready = |tasks: &[Task]| tasks.iter().filter(|task| task.service == "visits/web" && task.ready).count();
-        heading("Three hosts: network namespaces with an address, a state directory and a real stackd each");
+        heading("Three hosts: network namespaces, each with an address, a state directory and a real stackd");
         self.dev(&["up", "--nodes", "3"]).await?;
         self.show(&["node", "ls"]).await?;
 
-        heading("Images without any registry: each is one static program");
+        heading("Images without a registry: each is one static binary");
         for name in PROGRAMS {
             let file = self.import_file(images, name)?;
             let (entrypoint, image) = (format!("/visits-{name}"), format!("visits-{name}:1"));
@@ -215,13 +215,13 @@ impl Stage {
         self.show(&["deploy", &file]).await?;
         self.show(&["ps", "visits"]).await?;
 
-        heading("Every host answers on the published port");
+        heading("Every host serves the published port");
         self.visit_all().await?;
 
         heading("The same file again: nothing changes");
         self.show(&["deploy", &file]).await?;
 
-        heading("A container is killed: it runs again on its host");
+        heading("A container is killed: it restarts on the same host");
         let tasks = self.tasks().await?;
         let victim = tasks.iter().find_map(|task| Some((task, task.pid.filter(|_| task.service == "visits/web")?)));
         let Some((victim, pid)) = victim else {
@@ -233,13 +233,13 @@ impl Stage {
             victim.node.as_deref().unwrap_or("its host")
         ));
         kill(Pid::from_raw(pid), Signal::SIGKILL).map_err(std::io::Error::from)?;
-        self.wait_for("the task does not run again", |tasks| {
+        self.wait_for("the task has not restarted", |tasks| {
             tasks.iter().any(|task| task.id == victim.id && task.restarts > 0 && task.ready) && ready(tasks) == 3
         })
         .await?;
         self.show(&["ps", "visits"]).await?;
 
-        heading("A host loses power: its tasks run elsewhere");
+        heading("A host loses power: its tasks are rescheduled");
         self.dev(&["kill", "node3"]).await?;
         let elsewhere = |tasks: &[Task]| {
             let there =
@@ -251,7 +251,7 @@ impl Stage {
         self.show(&["ps", "visits"]).await?;
         self.visit_all().await?;
 
-        heading("It returns, and holds nothing twice");
+        heading("The host returns, and no task is duplicated");
         self.dev(&["restart", "node3"]).await?;
         let began = Instant::now();
         while began.elapsed() < PATIENCE {
@@ -265,7 +265,7 @@ impl Stage {
         self.show(&["node", "ls"]).await?;
         self.show(&["logs", "visits/web", "--tail", "2"]).await?;
 
-        heading("Remove the stack, and then every trace of the hosts");
+        heading("Remove the stack, then the hosts");
         self.show(&["rm", "visits"]).await
     }
 
@@ -283,7 +283,7 @@ impl Stage {
     }
 }
 
-/// The page that a host serves.
+/// Fetches the page that a host serves.
 async fn visit(address: Ipv4Addr) -> std::io::Result<String> {
     let mut connection = TcpStream::connect((address, 8080)).await?;
     connection.write_all(b"GET / HTTP/1.0\r\nHost: visits\r\n\r\n").await?;

@@ -26,13 +26,13 @@ use crate::stack_files;
 
 /// How many of a failing task's last lines are shown.
 const LAST_LINES: u64 = 10;
-/// An answer that takes longer is waited for aloud.
+/// Print a progress message if a response takes longer than this.
 const SLOW_ANSWER: Duration = Duration::from_secs(2);
-/// The most image names in the line that tells of a slow registry.
+/// Maximum number of image names in the progress message for a slow registry.
 const NAMED_IMAGES: usize = 4;
-/// A deploy is sent however short its time is.
+/// Minimum timeout for the deploy request, so it is sent even with a very short `--timeout`.
 const SHORTEST_DEPLOY: Duration = Duration::from_secs(1);
-/// The longest that one question for news stays open.
+/// Maximum duration of one long poll.
 const LONGEST_QUESTION: Milliseconds = Milliseconds(2_000);
 
 pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<ExitCode, Failure> {
@@ -60,7 +60,7 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         if let ImageSource::Loaded { nodes, asked } = image.source
             && nodes < asked
         {
-            output::story(&format!("image {} is loaded on {nodes} of {asked} hosts only", image.reference));
+            output::story(&format!("image {} is loaded on only {nodes} of {asked} hosts", image.reference));
             output::hint("`stack image load` puts it on all of them");
         }
     }
@@ -82,7 +82,8 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
         // Only hosts know the `VOLUME`s of an image.
         for (service, path) in anonymous_volumes(&client, name.as_str()).await.difference(&known_volumes) {
             output::note(&format!(
-                "{service} has a volume without a name or backup at {}. It survives restarts and updates on its host; mount a named volume there for data that matters",
+                "{service} has an anonymous volume at {}, which is not backed up. It survives restarts and updates \
+                 on its host; mount a named volume there for important data",
                 path.escape_debug()
             ));
         }
@@ -95,16 +96,16 @@ pub async fn deploy(session: &Session, arguments: DeployArguments) -> Result<Exi
 
 pub(super) fn warn_about_images(images: &[ResolvedImage]) {
     for image in images {
-        // Controllers of earlier releases give no reason.
-        let unexplained =
-            (image.source == ImageSource::Deployed).then_some("its registry did not answer, so it stays as deployed");
+        // Older controllers send no reason.
+        let unexplained = (image.source == ImageSource::Deployed)
+            .then_some("its registry did not respond, so the deployed image is kept");
         if let Some(warning) = image.warning.as_deref().or(unexplained) {
             output::warning(&format!("image {}: {warning}", image.reference));
         }
     }
 }
 
-/// The anonymous volumes of a stack's tasks. It is only for a note, so a failure counts as none.
+/// The anonymous volumes of a stack's tasks. Only used for a note, so errors yield an empty set.
 async fn anonymous_volumes(client: &Client, stack: &str) -> BTreeSet<(ServiceKey, String)> {
     let query = StatusQuery { after: 0, wait_milliseconds: 0 };
     let status = client.call(routes::STACK_STATUS, &[stack], Some(&query), None::<&()>, SLOW_ANSWER).await;
@@ -115,8 +116,7 @@ async fn anonymous_volumes(client: &Client, stack: &str) -> BTreeSet<(ServiceKey
         .collect()
 }
 
-/// Sends a deploy, or asks what it would do. Controllers that are older than this client know no origins, and refuse what they
-/// do not know.
+/// Sends a deploy or plan request. Older controllers do not support origins and reject unknown fields.
 pub(super) async fn ask<A: DeserializeOwned>(
     client: &Client,
     route: Route,
@@ -138,7 +138,7 @@ pub(super) async fn ask<A: DeserializeOwned>(
     }
 }
 
-/// The reason why a deploy takes long: a registry is asked for every image that is named without a digest.
+/// Explains a slow deploy: every image without a digest needs a registry lookup.
 fn waited_for(spec: &StackSpec) -> String {
     let all = spec.services.values().flat_map(|service| service.container.images());
     let names: BTreeSet<&str> =
@@ -153,7 +153,7 @@ fn waited_for(spec: &StackSpec) -> String {
     format!("resolving images: {text}")
 }
 
-/// Says what is waited for, once it takes long.
+/// Awaits `answer`, and prints `wait` if that takes long.
 async fn told_when_slow<A>(answer: impl Future<Output = A>, wait: &str) -> A {
     let mut answer = std::pin::pin!(answer);
     match tokio::time::timeout(SLOW_ANSWER, &mut answer).await {
@@ -169,7 +169,7 @@ fn is_unknown(refusal: &ErrorBody, field: &str) -> bool {
     refusal.code == ErrorCode::BadRequest && refusal.message.contains(&format!("unknown field `{field}`"))
 }
 
-/// Follows a stack through changes of leader: a question that fails is asked again until the time is over.
+/// Watches a stack across leader changes, retrying failed requests until the deadline.
 struct Follower<'a> {
     client: &'a Client,
     stack: &'a str,
@@ -203,7 +203,7 @@ impl Follower<'_> {
     }
 }
 
-/// Waits until a stack runs as wanted; `asked`: only these services of it were asked for.
+/// Waits until a stack reaches its desired state. `asked` limits this to the services that the command named.
 pub async fn wait_until_running(
     client: &Client,
     stack: &str,
@@ -218,14 +218,14 @@ pub async fn wait_until_running(
     let mut others: Vec<String> = Vec::new();
     while let Some(mut status) = follower.next(wait).await? {
         if status.stack.is_none() {
-            return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was removed meanwhile")));
+            return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was removed in the meantime")));
         }
         if let Some(asked) = asked {
             let troubles;
             (status, troubles) = progress::only(status, asked);
             for trouble in troubles {
                 if !others.contains(&trouble) {
-                    output::story(&format!("not part of this command: {trouble}"));
+                    output::story(&format!("unrelated to this command: {trouble}"));
                     others.push(trouble);
                 }
             }
@@ -243,7 +243,7 @@ pub async fn wait_until_running(
                     service.update.as_deref() == Some("paused") || (service.job.is_some() && service.failed > 0)
                 };
                 let again = match status.services.iter().any(is_over) {
-                    true => "; `stack deploy --force` tries the same version again",
+                    true => "; `stack deploy --force` retries the same version",
                     false => "",
                 };
                 let hint = format!("`stack ps {stack}` shows all tasks, `stack logs {stack}` their output{again}");
@@ -258,12 +258,12 @@ pub async fn wait_until_running(
     }
     Err(Failure::new(
         ExitCode::NotConverged,
-        format!("stack {stack} does not run as wanted after {}", Milliseconds::from(patience.whole)),
+        format!("stack {stack} has not reached its desired state after {}", Milliseconds::from(patience.whole)),
     )
     .with_hint("the deploy continues in the background; `--timeout` sets a longer wait"))
 }
 
-/// Waits until nothing of services runs any more.
+/// Waits until the services have no running tasks.
 pub async fn wait_until_stopped(
     client: &Client,
     stack: &str,
@@ -278,7 +278,7 @@ pub async fn wait_until_stopped(
         }
     }
     let waited = Milliseconds::from(patience.whole);
-    Err(Failure::new(ExitCode::NotConverged, format!("tasks of stack {stack} still run after {waited}"))
+    Err(Failure::new(ExitCode::NotConverged, format!("tasks of stack {stack} are still running after {waited}"))
         .with_hint(format!("they are being stopped; `stack ps {stack}` shows them")))
 }
 
@@ -286,7 +286,7 @@ async fn show_last_lines(client: &Client, task: &TaskView) {
     let query = LogQuery { tail: Some(LAST_LINES), ..LogQuery::default() };
     let name = crate::commands::list::task_name(task);
     match read_lines(client, task, &query).await {
-        Ok(lines) if lines.is_empty() => output::story(&format!("{name} on {} wrote nothing", task.node_name)),
+        Ok(lines) if lines.is_empty() => output::story(&format!("{name} on {} produced no output", task.node_name)),
         Ok(lines) => {
             output::story(&format!("the last lines of {name} on {}:", task.node_name));
             for line in lines {
@@ -299,7 +299,7 @@ async fn show_last_lines(client: &Client, task: &TaskView) {
     }
 }
 
-/// `STACK/SERVICE=NUMBER`.
+/// Parses `STACK/SERVICE=NUMBER`.
 fn scaled(text: &str) -> Result<(&str, u32), Failure> {
     let refuse = || Failure::new(ExitCode::Usage, format!("`{text}` is not STACK/SERVICE=NUMBER"));
     let (name, number) = text.rsplit_once('=').ok_or_else(refuse)?;
@@ -314,7 +314,7 @@ pub async fn scale(session: &Session, wanted: &[String], detach: bool, timeout: 
     let mut replicas = std::collections::BTreeMap::new();
     for (name, number) in wanted {
         let Meant::Service(key) = known.find(name)? else {
-            return Err(Failure::new(ExitCode::Usage, format!("`{name}` is no service"))
+            return Err(Failure::new(ExitCode::Usage, format!("`{name}` is not a service"))
                 .with_hint("`stack services` lists them: a service is named STACK/SERVICE"));
         };
         replicas.insert(key, number);
@@ -337,7 +337,7 @@ pub async fn scale(session: &Session, wanted: &[String], detach: bool, timeout: 
 pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Duration) -> Result<ExitCode, Failure> {
     let patience = Patience::new(timeout);
     let client = session.client()?;
-    // A controller of an earlier release does not know them.
+    // Older controllers cannot list volumes.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], patience.quick()).await.unwrap_or_default();
     if let Err(error) = client.invoke::<Written>(routes::REMOVE_STACK, &[stack], patience.quick()).await {
         return Err(suggest_stack(&client, error.into(), stack).await);
@@ -345,7 +345,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     let is_of_it = |volume: &&VolumeView| volume.services.iter().any(|service| service.stack.as_str() == stack);
     let kept: Vec<String> = volumes.iter().filter(is_of_it).map(|volume| volume.name.clone()).collect();
     if !kept.is_empty() {
-        output::story(&format!("volumes stay: {}", kept.join(" ")));
+        output::story(&format!("volumes kept: {}", kept.join(" ")));
         output::hint("`stack volume rm NAME` removes one with its data");
     }
     if detach {
@@ -359,7 +359,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
             return Ok(ExitCode::Done);
         };
         if !view.removing {
-            return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was deployed again meanwhile")));
+            return Err(Failure::new(ExitCode::NotConverged, format!("stack {stack} was redeployed in the meantime")));
         }
         for line in progress.news(&status) {
             output::story(&line);
@@ -367,7 +367,7 @@ pub async fn remove(session: &Session, stack: &str, detach: bool, timeout: Durat
     }
     Err(Failure::new(
         ExitCode::NotConverged,
-        format!("stack {stack} is not gone after {}", Milliseconds::from(patience.whole)),
+        format!("stack {stack} still exists after {}", Milliseconds::from(patience.whole)),
     )
     .with_hint("the removal continues in the background; `stack ps` shows the remaining tasks"))
 }

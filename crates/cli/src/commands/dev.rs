@@ -16,7 +16,7 @@ use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::QUICK;
 
-/// Hosts that have joined are all ready, and all controllers have a vote, in this time.
+/// Timeout for all joined hosts to become ready and all controllers to become voters.
 const FORMING: Duration = Duration::from_secs(90);
 
 pub async fn run(command: DevCommand) -> Result<ExitCode, Failure> {
@@ -45,7 +45,7 @@ async fn enter(host: &Host, token: &str, first: &MemberAddress) -> Result<(), Se
     let _: MemberView = socket(host)?
         .call(routes::CLUSTER_JOIN, &[], None::<&()>, Some(&request), FORMING)
         .await
-        .map_err(|error| format!("{} does not join: {}", host.name, chain(&error)))?;
+        .map_err(|error| format!("{} failed to join: {}", host.name, chain(&error)))?;
     Ok(())
 }
 
@@ -66,10 +66,10 @@ impl ClusterSetup for Setup {
             client.call(routes::CLUSTER_INIT, &[], None::<&()>, Some(&InitRequest::default()), FORMING).await?;
         let tokens = tokens(&client).await?;
         let Some(address) = tokens.controllers.first().copied() else {
-            return Err("the new cluster names no controller".into());
+            return Err("the new cluster reports no controller".into());
         };
         let address = MemberAddress(address);
-        // Controllers one after the other: each changes who votes. Workers all at once.
+        // Controllers join one at a time because each changes the voter set. Workers join in parallel.
         let further = usize::from(cluster.controllers).saturating_sub(1).min(others.len());
         let (controllers, workers) = others.split_at(further);
         for host in controllers {
@@ -81,12 +81,12 @@ impl ClusterSetup for Setup {
         self.contexts.write(&cluster.name, &context)?;
         let addressed = match self.contexts.current() {
             Some(current) => (current != cluster.name).then(|| format!("the context `{current}`")),
-            None => Path::new(DEFAULT_SOCKET).exists().then(|| "this machine's daemon".to_owned()),
+            None => Path::new(DEFAULT_SOCKET).exists().then(|| "the local daemon".to_owned()),
         };
         let Some(addressed) = addressed else { return Ok(self.contexts.set_current(Some(&cluster.name))?) };
-        output::story(&format!("commands still address {addressed}"));
+        output::story(&format!("commands still use {addressed}"));
         output::hint(&format!(
-            "`--context {0}` addresses the new cluster once, `stack context use {0}` from now on",
+            "pass `--context {0}` to use the new cluster once, or switch with `stack context use {0}`",
             cluster.name
         ));
         Ok(())
@@ -99,7 +99,7 @@ impl ClusterSetup for Setup {
 
     async fn ports(&self, cluster: &Cluster) -> Result<Vec<TaskPort>, SetupError> {
         let client = self.contexts.read(&cluster.name)?.client()?.with_old_reads(|_old| {
-            tracing::warn!("the controllers have no majority: the ports are those that were known last");
+            tracing::warn!("the controllers have no quorum: showing the last known ports");
         });
         let tasks: Vec<TaskView> = client.invoke(routes::TASKS, &[], QUICK).await?;
         let running = tasks.iter().filter(|task| task.phase == Phase::Running);
@@ -107,7 +107,7 @@ impl ClusterSetup for Setup {
     }
 }
 
-/// Reads `8080->80/tcp`, with or without an address before it.
+/// Parses `8080->80/tcp`, with an optional address prefix.
 fn task_port(task: &TaskView, text: &str) -> Option<TaskPort> {
     let (published, rest) = text.split_once("->")?;
     let (target, protocol) = rest.split_once('/')?;
@@ -134,7 +134,7 @@ async fn wait_until_formed(client: &Client, cluster: &Cluster) -> Result<(), Set
         }
         if Instant::now() > until {
             return Err(format!(
-                "{ready} of {} hosts are ready and {voters} of {controllers} controllers vote after {} s",
+                "{ready} of {} hosts are ready and {voters} of {controllers} controllers are voters after {} s",
                 cluster.hosts.len(),
                 FORMING.as_secs()
             )

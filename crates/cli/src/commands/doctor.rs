@@ -1,4 +1,4 @@
-//! `stack doctor`: problems of hosts and connections, with remedies.
+//! `stack doctor`: diagnoses hosts and their connections, and suggests fixes.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::Session;
 
-/// The hosts have about three seconds of work, and twenty to answer.
+/// The checks take about three seconds, and hosts have twenty to respond.
 const PATIENCE: Duration = Duration::from_secs(30);
 
 pub async fn run(session: &Session, arguments: &ListArguments) -> Result<ExitCode, Failure> {
@@ -24,7 +24,7 @@ pub async fn run(session: &Session, arguments: &ListArguments) -> Result<ExitCod
     Ok(if view.verdict() == Verdict::Failure { ExitCode::Failed } else { ExitCode::Done })
 }
 
-/// Every node with what is not as it should be, then every way that is not.
+/// Formats each node with its problems, then each connection that has problems.
 fn text(view: &ExaminationView) -> Vec<String> {
     let mut lines = Vec::new();
     for node in &view.nodes {
@@ -38,8 +38,8 @@ fn text(view: &ExaminationView) -> Vec<String> {
     let bad: Vec<_> = view.paths.iter().filter(|path| path.finding.verdict != Verdict::Fine).collect();
     let ways = view.paths.len();
     match bad.len() {
-        0 => lines.push(format!("ways between hosts: all {ways} are fine")),
-        count => lines.push(format!("ways between hosts: {count} of {ways} are not fine")),
+        0 => lines.push(format!("connections between hosts: all {ways} are fine")),
+        count => lines.push(format!("connections between hosts: {count} of {ways} have problems")),
     }
     for path in bad {
         lines.extend(shown(&path.finding, &format!("{} to {}", path.from, path.to)));
@@ -54,7 +54,7 @@ fn shown(finding: &Finding, place: &str) -> Vec<String> {
         Verdict::Failure => "FAILURE",
     };
     let mut lines = vec![format!("  {word}: {place}: {}", finding.text)];
-    lines.extend(finding.remedy.as_ref().map(|remedy| format!("    to do: {remedy}")));
+    lines.extend(finding.remedy.as_ref().map(|remedy| format!("    fix: {remedy}")));
     lines
 }
 
@@ -65,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_fine_takes_a_line_and_what_is_not_says_what_to_do() {
+    fn healthy_nodes_take_one_line_and_problems_show_a_fix() {
         let node = |name: &str, findings| ExaminedNode {
             name: name.to_owned(),
             address: "10.0.0.1:4600".parse().expect("an address"),
@@ -86,10 +86,10 @@ mod tests {
             "one (10.0.0.1:4600): fine",
             "two (10.0.0.1:4600): see below",
             "  warning: disk: 90 % is used",
-            "    to do: make room",
-            "ways between hosts: 1 of 2 are not fine",
+            "    fix: make room",
+            "connections between hosts: 1 of 2 have problems",
             "  FAILURE: two to one: nothing arrives",
-            "    to do: open UDP port 4792",
+            "    fix: open UDP port 4792",
         ];
         assert_eq!(text(&view), wanted);
     }

@@ -12,9 +12,9 @@ use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::Session;
 
-/// A controller that says nothing for so long is gone: it sends an empty line every 10 s.
+/// Idle timeout. A live controller sends an empty keepalive line every 10 s.
 const SILENCE: Duration = Duration::from_secs(30);
-/// The pause before another controller is asked.
+/// Delay before trying another controller.
 const RETRY: Duration = Duration::from_millis(500);
 
 pub async fn show(
@@ -26,12 +26,12 @@ pub async fn show(
 ) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
     if let Some(name) = &stack {
-        // The events of a stack that is gone are of interest, too.
+        // Events can also be requested for a removed stack.
         let is_stack = |meant: &Meant| matches!(meant, Meant::Stack(_));
         if let Ok(meant) = Known::of(&client).await?.find(name)
             && !is_stack(&meant)
         {
-            return Err(Failure::new(ExitCode::Usage, format!("`{name}` is no stack"))
+            return Err(Failure::new(ExitCode::Usage, format!("`{name}` is not a stack"))
                 .with_hint(format!("`stack events {}` shows all events of its stack", meant.stack())));
         }
     }
@@ -42,19 +42,19 @@ pub async fn show(
         match print(&client, &mut query, format).await {
             Ok(()) if !follow => return Ok(ExitCode::Done),
             Err(failure) if !follow || is_first || failure.code != ExitCode::Unreachable => return Err(failure),
-            // Another controller goes on after the last event.
+            // Resume after the last event on another controller.
             Ok(()) | Err(_) => tokio::time::sleep(RETRY).await,
         }
         is_first = false;
     }
 }
 
-/// Prints the events of one answer, and notes the last one.
+/// Prints the events of one response and records the last one in `query`.
 async fn print(client: &Client, query: &mut EventQuery, format: Format) -> Result<(), Failure> {
     let mut chunks = client.stream(routes::EVENTS, &[], Some(&query.clone())).await?;
     let mut rest = Vec::new();
     while let Ok(Some(chunk)) = tokio::time::timeout(SILENCE, chunks.next()).await {
-        // A follower goes on with another controller.
+        // In follow mode, continue with another controller.
         if query.follow && chunk.is_err() {
             break;
         }
@@ -65,7 +65,7 @@ async fn print(client: &Client, query: &mut EventQuery, format: Format) -> Resul
                 continue;
             }
             let read = serde_json::from_slice::<EventView>(&line);
-            // An event that only a newer controller knows.
+            // Skip event types added by newer controllers.
             let Ok(EventView(event)) = read else { continue };
             query.after = Some(event.revision);
             output::data(&text(&event, format));
@@ -74,7 +74,7 @@ async fn print(client: &Client, query: &mut EventQuery, format: Format) -> Resul
     Ok(())
 }
 
-/// Pure. An event as it is printed.
+/// Pure. Formats an event for output.
 fn text(event: &Event, format: Format) -> String {
     match format {
         Format::Json => serde_json::to_string(event).unwrap_or_default(),

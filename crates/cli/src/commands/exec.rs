@@ -11,7 +11,7 @@ use crate::commands::streams::{Wanted, check_terminal, connect, exit, terminal_s
 use crate::failure::{ExitCode, Failure};
 use crate::request::Session;
 
-/// Pure. Variables as `NAME=VALUE`, or `NAME` for the value that it has here.
+/// Pure. Parses `NAME=VALUE`, or `NAME` to use the local value.
 pub fn environment(
     given: &[String],
     here: impl Fn(&str) -> Option<String>,
@@ -23,9 +23,9 @@ pub fn environment(
             None => (word.as_str(), here(word)),
         };
         if name.is_empty() {
-            return Err(Failure::new(ExitCode::Usage, format!("`{word}` names no variable: write NAME=VALUE")));
+            return Err(Failure::new(ExitCode::Usage, format!("`{word}` has no variable name: use NAME=VALUE")));
         }
-        // One that is not set here is not set there.
+        // A variable that is unset locally stays unset in the container.
         variables.extend(value.map(|value| (name.to_owned(), value)));
     }
     Ok(variables)
@@ -58,7 +58,7 @@ pub async fn attach(session: &Session, arguments: AttachArguments) -> Result<Exi
     let task = known.task(&arguments.task, Choice::Running)?.id.to_string();
     let request = AttachRequest { input: !arguments.no_stdin, size: terminal_size() };
     let mut conversation = session.client()?.converse(routes::TASK_ATTACH, &[&task], &request).await?;
-    let unexpected = || Failure::new(ExitCode::Failed, "the host did not say what it attached to");
+    let unexpected = || Failure::new(ExitCode::Failed, "the host's response does not describe the attached process");
     let Ok(Some(Frame::Begin(view))) = conversation.reader.next().await else { return Err(unexpected()) };
     let AttachedView { tty, input } = serde_json::from_slice(&view).map_err(|_| unexpected())?;
     let tty = tty && std::io::IsTerminal::is_terminal(&std::io::stdin());
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn variables_have_a_value_or_that_of_this_shell() {
+    fn variables_take_the_given_or_the_local_value() {
         let here = |name: &str| (name == "HOME").then(|| "/root".to_owned());
         let words = ["A=1", "B=x=y", "HOME", "MISSING", "EMPTY="].map(str::to_owned);
         let variables = environment(&words, here).unwrap();

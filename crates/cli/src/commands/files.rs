@@ -62,11 +62,11 @@ pub async fn run(session: &Session, kind: FileKind, command: FileCommand) -> Res
         FileCommand::Create { name, file, labels } => {
             let request = CreateFileRequest { content: read(&file, kind)?, labels: labels_of(labels) };
             let _: Written = client.call(routes.create, &[&name], None::<&()>, Some(&request), QUICK).await?;
-            output::story(&format!("{kind} {name} is there; a stack uses it with `external: true`"));
+            output::story(&format!("created {kind} {name}; a stack can use it with `external: true`"));
         }
         FileCommand::Rm { name } => {
             let _: Written = client.invoke(routes.remove, &[&name], QUICK).await?;
-            output::story(&format!("{kind} {name} is gone"));
+            output::story(&format!("removed {kind} {name}"));
         }
     }
     Ok(ExitCode::Done)
@@ -82,7 +82,7 @@ fn read(path: &Path, kind: FileKind) -> Result<Content, Failure> {
     };
     read.map_err(|error| Failure::new(ExitCode::Usage, format!("cannot read {}: {error}", path.display())))?;
     if bytes.len() > Content::LARGEST {
-        let message = format!("the {kind} holds more than {} bytes", Content::LARGEST);
+        let message = format!("the {kind} is larger than {} bytes", Content::LARGEST);
         return Err(Failure::new(ExitCode::Usage, message).with_hint("put a large file into an image or on a volume"));
     }
     Ok(Content(bytes))

@@ -19,7 +19,7 @@ pub async fn list(session: &Session, stack: &str, format: Format) -> Result<Exit
         Ok(versions) => versions,
         Err(error) => return Err(suggest_stack(&client, error.into(), stack).await),
     };
-    // The newest is what most readers look for.
+    // Newest first.
     versions.reverse();
     let now = output::now();
     output::listing(format, &versions, &["REVISION", "CHANGED", "BY", "REQUEST", "CHANGES"], |version| {
@@ -50,14 +50,15 @@ pub async fn rollback(
         Meant::Stack(_) => None,
         Meant::Service(key) if to.is_none() => Some(key.clone()),
         Meant::Service(key) => {
-            return Err(Failure::new(ExitCode::Usage, "`--to` is for whole stacks").with_hint(format!(
-                "`stack rollback {}` returns the whole stack to a revision, `stack rollback {key}` the service to its last version",
+            return Err(Failure::new(ExitCode::Usage, "`--to` applies only to whole stacks").with_hint(format!(
+                "`stack rollback {}` rolls back the whole stack to a revision; `stack rollback {key}` rolls back \
+                 the service to its previous version",
                 key.stack
             )));
         }
         Meant::Replica(key, _) | Meant::Task(key, _) => {
             return Err(Failure::new(ExitCode::Usage, format!("`{name}` is one task of {key}"))
-                .with_hint(format!("`stack rollback {key}` is for all its tasks")));
+                .with_hint(format!("`stack rollback {key}` rolls back all its tasks")));
         }
     };
     let stack = meant.stack().as_str();
@@ -65,7 +66,7 @@ pub async fn rollback(
     let done: RollbackResponse =
         client.call(routes::ROLLBACK, &[stack], None::<&()>, Some(&request), patience.quick()).await?;
     let what = service.as_ref().map_or_else(|| format!("stack {stack}"), |key| format!("service {key}"));
-    output::story(&format!("{what} is as in revision {}", done.to));
+    output::story(&format!("{what} is rolled back to revision {}", done.to));
     if !detach {
         let asked: Option<BTreeSet<_>> = service.map(|key| [key].into());
         wait_until_running(&client, stack, asked.as_ref(), Milliseconds(0), patience).await?;

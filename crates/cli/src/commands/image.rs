@@ -88,7 +88,7 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                 output::json(&rows)?;
                 return Ok(ExitCode::Done);
             }
-            // An older cluster keeps none itself.
+            // Older clusters have no built-in registry.
             let kept: Vec<ClusterImageView> = match everywhere {
                 true => client.invoke(routes::IMAGES, &[], QUICK).await.unwrap_or_default(),
                 false => Vec::new(),
@@ -103,7 +103,7 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
             let query = ImageQuery { reference: reference.clone() };
             let mut removed = 0;
             if everywhere {
-                // First: a host that has it still would give it to others again.
+                // Remove it from the cluster first, or a host that still has it would replicate it again.
                 let answer: Result<Written, ClientError> =
                     client.call(routes::REMOVE_IMAGE, &[], Some(&query), None::<&()>, QUICK).await;
                 match answer {
@@ -111,7 +111,7 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                         output::data(&format!("cluster: removed {reference}"));
                         removed += 1;
                     }
-                    // Neither an image of the cluster, nor the name of one.
+                    // The reference matches no image or tag in the cluster's registry.
                     Err(error) if error.refused().is_some_and(|body| body.code.status() < 409) => {}
                     Err(error) => return Err(error.into()),
                 }
@@ -123,7 +123,7 @@ pub async fn run(session: &Session, command: ImageCommand) -> Result<ExitCode, F
                     let answer: Result<Vec<ImageView>, ClientError> =
                         client.call(routes::NODE_IMAGE_REMOVE, &[&id], Some(&query), None::<&()>, SLOW).await;
                     match answer {
-                        // A host that never had it is as asked, unless it was named.
+                        // A missing image is an error only if the host was named explicitly.
                         Err(error) if everywhere && is_absent(&error) => Ok(Vec::new()),
                         other => other,
                     }
@@ -178,7 +178,7 @@ fn images_of<'a>(found: impl Iterator<Item = (&'a str, &'a ImageView)>, kept: &[
     for image in kept {
         let digest = short(&image.digest);
         let known = rows.iter_mut().find(|((names, other), _)| {
-            // A host names an image for several platforms by the manifest of its own.
+            // A host identifies a multi-platform image by the manifest for its own platform.
             *other == digest || names.split(", ").any(|name| name.ends_with(&format!("/{}", image.reference)))
         });
         match known {
@@ -205,7 +205,7 @@ fn named(image: &ImageView) -> String {
     if names.is_empty() { image.digest.to_string() } else { format!("{names} ({})", image.digest) }
 }
 
-/// The archive as a file that can be read once for every host; what comes on standard input is kept in one.
+/// Opens the archive so that it can be read once per host. Stdin is spooled to a temporary file.
 pub(super) fn archive(path: &Path) -> Result<std::fs::File, Failure> {
     let fail =
         |error: std::io::Error| Failure::new(ExitCode::Failed, format!("cannot read {}: {error}", path.display()));
@@ -218,7 +218,7 @@ pub(super) fn archive(path: &Path) -> Result<std::fs::File, Failure> {
     std::fs::File::open(path).map_err(fail)
 }
 
-/// A temporary file without a name: it is gone with the process.
+/// An unlinked temporary file that disappears when the process exits.
 pub fn unnamed_file() -> std::io::Result<std::fs::File> {
     use std::os::unix::fs::OpenOptionsExt;
 
@@ -245,7 +245,7 @@ where
     on_each(nodes, |node| {
         let (client, transfers) = (client.clone(), Arc::clone(&transfers));
         async move {
-            // Each host reads the file from its start at its own pace: a description of its own, not a shared offset.
+            // Reopen the file for each host so that concurrent uploads do not share a file offset.
             let opened = reopen(file).map_err(|error| ClientError::Unexpected {
                 target: "the archive".to_owned(),
                 reason: error.to_string(),
@@ -265,7 +265,7 @@ pub(super) fn reopen(file: &std::fs::File) -> std::io::Result<tokio::fs::File> {
     std::fs::File::open(format!("/proc/self/fd/{}", file.as_raw_fd())).map(tokio::fs::File::from_std)
 }
 
-/// Does the same on each node at once. Every failure is told; one is enough for the command to fail.
+/// Runs an operation on all nodes concurrently. Reports every failure, and fails if any node does.
 pub(super) async fn on_each<A, F>(
     nodes: Vec<NodeView>,
     work: impl Fn(NodeView) -> F,

@@ -1,4 +1,4 @@
-//! `stack image push`: an image of this machine for the whole cluster. Layers that the cluster has are not sent.
+//! `stack image push`: pushes a local image to the cluster, skipping layers that it already has.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Seek as _, SeekFrom, Write as _};
@@ -18,17 +18,17 @@ use crate::output;
 
 /// The sockets of container engines, in the order to try them.
 const SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/stack/docker.sock"];
-/// The most bytes of a document in an archive.
+/// Maximum size in bytes of a JSON document in an archive.
 const DOCUMENT_LIMIT: u64 = 4 << 20;
 
 fn fail(message: impl Into<String>) -> Failure {
     Failure::new(ExitCode::Failed, message)
 }
 
-/// An archive of images whose files can be read one by one.
+/// An image archive with random access to its files.
 struct Layout {
     file: std::fs::File,
-    /// Position and length of each file.
+    /// Offset and length of each file.
     files: BTreeMap<String, (u64, u64)>,
 }
 
@@ -58,8 +58,9 @@ impl Layout {
             files.insert(name, (entry.raw_file_position(), entry.size()));
         }
         if !files.contains_key("oci-layout") {
-            return Err(fail("the archive has no OCI layout")
-                .with_hint("`docker save` writes one since version 25; others: stack image load --input FILE"));
+            return Err(fail("the archive has no OCI layout").with_hint(
+                "`docker save` writes one since version 25; for other archives use: stack image load --input FILE",
+            ));
         }
         Ok(Self { file, files })
     }
@@ -67,12 +68,12 @@ impl Layout {
     fn document(&self, name: &str) -> Result<Option<Vec<u8>>, Failure> {
         let Some((position, length)) = self.files.get(name).copied() else { return Ok(None) };
         if length > DOCUMENT_LIMIT {
-            return Err(fail(format!("`{name}` of the archive has {length} bytes; at most {DOCUMENT_LIMIT} are read")));
+            return Err(fail(format!("`{name}` in the archive is {length} bytes; the limit is {DOCUMENT_LIMIT}")));
         }
         let mut content = Vec::new();
         let mut file = &self.file;
         let read = file.seek(SeekFrom::Start(position)).and_then(|_| file.take(length).read_to_end(&mut content));
-        read.map_err(|error| fail(format!("cannot read `{name}` of the archive: {error}")))?;
+        read.map_err(|error| fail(format!("cannot read `{name}` in the archive: {error}")))?;
         Ok(Some(content))
     }
 
@@ -85,16 +86,16 @@ fn blob_name(digest: &Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
-/// The name of an image's repository at the cluster's registry.
+/// The repository name of an image in the cluster's registry.
 fn path_of(reference: &Reference) -> String {
     match reference.registry() {
         "docker.io" => reference.repository().trim_start_matches("library/").to_owned(),
-        // A name of the interface has no colon.
+        // Repository names in the distribution API cannot contain a colon.
         other => format!("{}/{}", other.replace(':', "_"), reference.repository()),
     }
 }
 
-/// The image as an archive, from a container engine of this machine.
+/// Exports the image as an archive from a local container engine.
 async fn save(name: &str) -> Result<std::fs::File, Failure> {
     let given = std::env::var("DOCKER_HOST").ok().filter(|host| !host.is_empty());
     let given = match given {
@@ -102,7 +103,7 @@ async fn save(name: &str) -> Result<std::fs::File, Failure> {
         Some(host) => match host.strip_prefix("unix://") {
             Some(path) => Some(PathBuf::from(path)),
             None => {
-                return Err(fail(format!("`DOCKER_HOST` is {host}: only sockets of this machine are supported"))
+                return Err(fail(format!("`DOCKER_HOST` is {host}: only local sockets are supported"))
                     .with_hint(format!("docker save {name} | stack image push {name} --input -")));
             }
         },
@@ -152,10 +153,10 @@ impl Push<'_> {
         let reason = serde_json::from_str::<serde_json::Value>(&text).ok();
         let reason =
             reason.as_ref().and_then(|body| body["errors"][0]["message"].as_str().or_else(|| body["message"].as_str()));
-        Err(fail(format!("the cluster refuses the image: {}", reason.unwrap_or(status.as_str()))))
+        Err(fail(format!("the cluster rejected the image: {}", reason.unwrap_or(status.as_str()))))
     }
 
-    /// Sends a blob unless the cluster has it. Returns the sent bytes.
+    /// Uploads a blob unless the cluster has it. Returns the number of bytes sent.
     async fn blob(&self, digest: &Digest) -> Result<u64, Failure> {
         let path = format!("/v2/{}/blobs/{digest}", self.repository);
         let found = self.ask(Method::HEAD, &path, HeaderMap::new(), "".into()).await?;
@@ -167,7 +168,7 @@ impl Push<'_> {
         let start = format!("/v2/{}/blobs/uploads/", self.repository);
         let upload = self.ask(Method::POST, &start, HeaderMap::new(), "".into()).await?;
         let location = upload.headers().get(header::LOCATION).and_then(|location| location.to_str().ok());
-        let location = location.ok_or_else(|| fail("the cluster does not say where to send a layer"))?;
+        let location = location.ok_or_else(|| fail("the cluster returned no upload location for a layer"))?;
         let path = location.find("/v2/").map_or(location, |at| &location[at..]);
         let separator = if path.contains('?') { '&' } else { '?' };
         let mut file = reopen(&self.layout.file)?;
@@ -183,20 +184,20 @@ impl Push<'_> {
         let path = format!("{path}{separator}digest={digest}");
         let done = self.ask(Method::PUT, &path, headers, reqwest::Body::wrap_stream(blocks)).await?;
         if done.status() != StatusCode::CREATED {
-            return Err(fail(format!("the cluster answered {} to a layer", done.status())));
+            return Err(fail(format!("the cluster responded with {} to a layer upload", done.status())));
         }
         self.transfers.set(&self.repository, length, length);
         Ok(length)
     }
 
-    /// Sends a manifest with all that it refers to. `None` if the archive lacks a part of it.
+    /// Uploads a manifest and everything it references. Returns `None` if the archive lacks any of it.
     async fn manifest(&self, listed: &Listed, tag: Option<&str>) -> Result<Option<u64>, Failure> {
         let Some(text) = self.layout.document(&blob_name(&listed.digest))? else { return Ok(None) };
         let summary = ManifestSummary::read(listed.media_type.as_deref(), &text)
-            .map_err(|error| fail(format!("{} of the archive: {error}", listed.digest)))?;
+            .map_err(|error| fail(format!("{} in the archive: {error}", listed.digest)))?;
         let mut sent = 0;
         for manifest in &summary.manifests {
-            // Archives of an image for several platforms often have only one of them.
+            // Archives of multi-platform images often contain only one platform.
             let part = Listed { media_type: None, digest: manifest.clone() };
             match Box::pin(self.manifest(&part, None)).await? {
                 Some(bytes) => sent += bytes,
@@ -218,11 +219,11 @@ impl Push<'_> {
         let done = self.ask(Method::PUT, &path, headers, text.into()).await?;
         match done.status() {
             StatusCode::CREATED => Ok(Some(sent)),
-            status => Err(fail(format!("the cluster answered {status} to the manifest"))),
+            status => Err(fail(format!("the cluster responded with {status} to the manifest upload"))),
         }
     }
 
-    /// The images of an index that the archive has as a whole.
+    /// The images of an index that are complete in the archive.
     fn whole_parts(&self, index: &Index) -> Result<Vec<Listed>, Failure> {
         let mut whole = Vec::new();
         for listed in &index.manifests {
@@ -240,7 +241,7 @@ impl Push<'_> {
     }
 }
 
-/// Pushes shipped files without a tag, and returns their manifest. `layer` has the layer, and nothing else.
+/// Pushes shipped files without a tag and returns their manifest. `layer` contains only the layer.
 pub(super) async fn push_packed(
     client: &Client,
     repository: &str,
@@ -259,7 +260,7 @@ pub(super) async fn push_packed(
     Ok(listed.digest)
 }
 
-/// After a pull: removes the tag of another image that the cluster keeps under this name, because deploys would prefer that one.
+/// After a pull, untags a different image stored in the cluster under this name, because deploys would prefer it.
 pub(super) async fn untag_superseded(client: &Client, name: &str, pulled: &Digest) -> Result<(), Failure> {
     let Some(reference) = name.parse::<Reference>().ok().filter(|name| name.digest().is_none()) else { return Ok(()) };
     let (path, tag) = (path_of(&reference), reference.tag().unwrap_or("latest"));
@@ -267,7 +268,7 @@ pub(super) async fn untag_superseded(client: &Client, name: &str, pulled: &Diges
         .invoke::<Vec<stack_api::views::ClusterImageView>>(stack_api::routes::IMAGES, &[], crate::request::SLOW)
         .await
     {
-        // The first release keeps no images.
+        // The first release has no built-in registry.
         Err(stack_api::ClientError::Refused(body)) if body.code == stack_api::ErrorCode::NotFound => return Ok(()),
         kept => kept?,
     };
@@ -278,10 +279,10 @@ pub(super) async fn untag_superseded(client: &Client, name: &str, pulled: &Diges
     let url = format!("/v2/{path}/manifests/{tag}");
     let status = client.registry(Method::DELETE, &url, HeaderMap::new(), "".into()).await?.status();
     if !status.is_success() {
-        return Err(fail(format!("deploys still use the cluster's own {name}: the removal of its tag got {status}")));
+        return Err(fail(format!("deploys still use the cluster's own {name}: removing its tag failed with {status}")));
     }
     output::note(&format!(
-        "{name} follows its registry from now on; the cluster's own image {} has lost this tag",
+        "{name} now resolves through its registry; the tag was removed from the cluster's own image {}",
         old.digest
     ));
     Ok(())
@@ -301,14 +302,14 @@ pub async fn push(client: &Client, name: &str, input: Option<&Path>) -> Result<E
     let layout = Layout::read(file)?;
     let text = layout.document("index.json")?.ok_or_else(|| fail("the archive lacks `index.json`"))?;
     let index: Index =
-        serde_json::from_slice(&text).map_err(|error| fail(format!("`index.json` of the archive: {error}")))?;
+        serde_json::from_slice(&text).map_err(|error| fail(format!("invalid `index.json` in the archive: {error}")))?;
     let push = Push { client, layout: &layout, repository: path_of(&reference), transfers: Transfers::default() };
     let [listed] = index.manifests.as_slice() else {
         return Err(fail(format!("the archive has {} images; push them one by one", index.manifests.len())));
     };
     let mut sent = push.manifest(listed, Some(tag)).await?;
     if sent.is_none() {
-        // Of an image for several platforms the archive has some.
+        // The archive contains only some platforms of a multi-platform image.
         sent = match push.whole_parts(&index)?.as_slice() {
             [one] => push.manifest(one, Some(tag)).await?,
             _ => None,

@@ -1,4 +1,4 @@
-//! Upkeep of images: unused ones, damaged ones, logins of the registry, rules for signed images.
+//! Image maintenance: pruning, integrity checks, registry tokens and signature rules.
 
 use std::io::Read as _;
 use std::path::Path;
@@ -16,7 +16,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{QUICK, SLOW};
 
-/// Removes unused images from hosts, and from the cluster unless only some hosts are meant.
+/// Removes unused images from hosts, and also from the cluster's registry unless specific hosts were named.
 pub async fn prune(
     client: &Client,
     nodes: Vec<NodeView>,
@@ -44,7 +44,7 @@ pub async fn prune(
     Ok(ExitCode::Done)
 }
 
-/// Prints the steps that made an image, from the first host that has it.
+/// Prints an image's history from the first host that has it.
 pub async fn history(
     client: &Client,
     nodes: Vec<NodeView>,
@@ -104,7 +104,7 @@ pub async fn fsck(client: &Client, nodes: Vec<NodeView>, repair: bool, format: F
             let unneeded = match (checked.unneeded_bytes, repair) {
                 (0, _) => String::new(),
                 (bytes, true) => format!(", {} freed", output::bytes(bytes)),
-                (bytes, false) => format!(", {} not needed", output::bytes(bytes)),
+                (bytes, false) => format!(", {} unused", output::bytes(bytes)),
             };
             let (images, blobs, layers) = (checked.images, checked.blobs, checked.layers);
             output::data(&format!("{node}: {images} images, {blobs} blobs, {layers} layers checked{unneeded}"));
@@ -113,14 +113,14 @@ pub async fn fsck(client: &Client, nodes: Vec<NodeView>, repair: bool, format: F
     if left == 0 {
         return Ok(ExitCode::Done);
     }
-    let failure = Failure::new(ExitCode::Failed, format!("{left} parts of images are damaged or missing"));
+    let failure = Failure::new(ExitCode::Failed, format!("{left} image components are corrupt or missing"));
     Err(match repair {
         true => failure.with_hint("remove these images and load or pull them again"),
         false => failure.with_hint("`stack image fsck` without `--dry-run` replaces them"),
     })
 }
 
-/// 32 random bytes in hexadecimal digits.
+/// 32 random bytes, hex-encoded.
 fn random_token() -> Result<String, Failure> {
     let mut bytes = [0_u8; 32];
     std::fs::File::open("/dev/urandom")?.read_exact(&mut bytes)?;
@@ -148,7 +148,7 @@ pub async fn token(client: &Client, command: ImageTokenCommand) -> Result<ExitCo
         }
         ImageTokenCommand::Rm { name } => {
             let _: Written = client.invoke(routes::REMOVE_IMAGE_TOKEN, &[&name], QUICK).await?;
-            output::story(&format!("the token of {name} is removed"));
+            output::story(&format!("removed the token of {name}"));
         }
         ImageTokenCommand::Certificate => {
             let cluster: ClusterView = client.invoke(routes::CLUSTER, &[], QUICK).await?;
@@ -170,7 +170,7 @@ pub async fn trust(client: &Client, command: TrustCommand) -> Result<ExitCode, F
                 .map_err(|error| Failure::new(ExitCode::Failed, format!("cannot read {}: {error}", key.display())))?;
             let request = SetTrustRequest { key: text, images };
             let _: Written = client.call(routes::SET_TRUST, &[&name], None::<&()>, Some(&request), QUICK).await?;
-            output::story("from now on a deploy needs this signature; running services continue");
+            output::story("deploys now require this signature; running services are not affected");
         }
         TrustCommand::Ls(arguments) => {
             let rules: Vec<TrustView> = client.invoke(routes::TRUST, &[], QUICK).await?;
@@ -180,7 +180,7 @@ pub async fn trust(client: &Client, command: TrustCommand) -> Result<ExitCode, F
         }
         TrustCommand::Rm { name } => {
             let _: Written = client.invoke(routes::REMOVE_TRUST, &[&name], QUICK).await?;
-            output::story(&format!("the rule {name} is removed"));
+            output::story(&format!("removed rule {name}"));
         }
     }
     Ok(ExitCode::Done)

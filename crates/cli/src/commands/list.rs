@@ -1,4 +1,4 @@
-//! The listings: stacks, services, tasks; and `inspect`.
+//! List commands for stacks, services and tasks, and `inspect`.
 
 use serde::Serialize;
 use stack_api::bodies::{StackQuery, TaskQuery};
@@ -42,7 +42,7 @@ async fn fetch_services(client: &stack_api::Client, meant: Option<&Meant>) -> Re
     Ok(services)
 }
 
-/// What a listing is narrowed to.
+/// Resolves the optional name that filters a listing.
 async fn meant_by(client: &stack_api::Client, name: Option<&str>) -> Result<Option<Meant>, Failure> {
     match name {
         Some(name) => Known::of(client).await?.find(name).map(Some),
@@ -101,7 +101,7 @@ const fn job_state(service: &ServiceView) -> &'static str {
     }
 }
 
-/// One line of `ps`: a task, or slots that no node can take.
+/// One row of `ps`: a task, or slots that cannot be scheduled on any node.
 #[derive(Debug, Serialize)]
 struct Row {
     id: Option<String>,
@@ -122,7 +122,7 @@ struct Row {
     message: Option<String>,
 }
 
-/// What a task is called: `web.1`, and for a global service `web.NODE`.
+/// The display name of a task: `web.1`, or `web.NODE` for a global service.
 pub fn task_name(task: &TaskView) -> String {
     match task.slot {
         Slot::Replica(number) => format!("{}.{number}", task.service.service),
@@ -130,7 +130,7 @@ pub fn task_name(task: &TaskView) -> String {
     }
 }
 
-/// The phase, and what readiness and health add to it.
+/// The task's phase, qualified by readiness and health.
 fn task_state(task: &TaskView) -> String {
     use stack_model::{Health, Phase};
 
@@ -231,11 +231,11 @@ fn row(task: &TaskView) -> Row {
     }
 }
 
-/// A stack, a service, a node or a task, whichever has the name.
+/// Prints the stack, service, node or task with this name.
 pub async fn inspect(session: &Session, name: &str) -> Result<ExitCode, Failure> {
     let client = session.reader()?;
     let meant = Known::of(&client).await?.find(name);
-    // A node comes before a service whose stack is not named.
+    // A node name takes precedence over an unqualified service name.
     if !name.contains('/') && !matches!(meant, Ok(Meant::Stack(_))) {
         match client.invoke::<NodeView>(routes::NODE, &[name], QUICK).await.map_err(Failure::from) {
             Ok(node) => return output::json(&node).map(|()| ExitCode::Done),
@@ -257,10 +257,10 @@ pub async fn inspect(session: &Session, name: &str) -> Result<ExitCode, Failure>
         Meant::Replica(..) | Meant::Task(..) => {
             let tasks: Vec<TaskView> =
                 client.call(routes::TASKS, &[], Some(&meant.query()), None::<&()>, QUICK).await?;
-            // Of a replica the task that runs, or ran last.
+            // For a replica, use its running or most recent task.
             let found = tasks.iter().filter(|task| meant.has(task));
             let found = found.max_by_key(|task| (task.desired == DesiredState::Running, task.created_at));
-            let gone = || Failure::new(ExitCode::NotFound, format!("`{name}` is gone"));
+            let gone = || Failure::new(ExitCode::NotFound, format!("`{name}` no longer exists"));
             output::json(found.ok_or_else(gone)?)?;
         }
     }

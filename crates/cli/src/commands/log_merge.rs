@@ -8,19 +8,19 @@ use stack_api::LogBlock;
 use stack_api::views::LogLine;
 use tokio::sync::mpsc;
 
-/// Takes the lines in order.
+/// Receives the merged lines in order.
 pub trait Sink {
-    /// A line of the source with this number.
+    /// Handles a line from the source with index `of`.
     fn line(&mut self, of: usize, line: LogLine<'_>) -> io::Result<()>;
-    /// It takes a moment until the next one.
+    /// Called when the next line is not immediately available.
     fn pause(&mut self) -> io::Result<()>;
 }
 
-/// The lines of one task, in order, as they come.
+/// The ordered stream of one task's lines.
 struct Source {
     blocks: mpsc::Receiver<LogBlock>,
     block: Option<LogBlock>,
-    /// The number of the next line in the block.
+    /// The index of the next line in the block.
     at: usize,
 }
 
@@ -29,7 +29,7 @@ impl Source {
         self.block.as_ref()?.get(self.at)
     }
 
-    /// When the next line was written. Waits for a line; `None` when there are no more.
+    /// The timestamp of the next line. Waits for a line; returns `None` at the end of the stream.
     async fn time(&mut self, sink: &mut impl Sink) -> io::Result<Option<u64>> {
         loop {
             if let Some(line) = self.next() {
@@ -50,8 +50,7 @@ impl Source {
     }
 }
 
-/// Hands over the lines of all sources, each of which is in order, in the order of their times. Of each source only what it
-/// sent last is held.
+/// Merges sorted sources by timestamp into `sink`. Buffers only the latest block of each source.
 pub async fn merge(sources: Vec<mpsc::Receiver<LogBlock>>, sink: &mut impl Sink) -> io::Result<()> {
     let mut sources: Vec<Source> = sources.into_iter().map(|blocks| Source { blocks, block: None, at: 0 }).collect();
     let mut order = BinaryHeap::new();
@@ -60,7 +59,7 @@ pub async fn merge(sources: Vec<mpsc::Receiver<LogBlock>>, sink: &mut impl Sink)
     }
     while let Some(Reverse((_, of))) = order.pop() {
         let Some(source) = sources.get_mut(of) else { continue };
-        // Mostly a task says several things in a row.
+        // Consecutive lines usually come from the same task.
         while let Some(line) = source.next() {
             sink.line(of, line)?;
             source.at += 1;
@@ -96,8 +95,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn lines_are_merged_by_time_while_of_each_task_few_are_held() {
-        // Channels of one: whoever wanted all lines of one task first would wait for ever.
+    async fn lines_are_merged_by_time_with_bounded_buffering() {
+        // With capacity 1, a merge that drained one task first would deadlock.
         let of = |times: Vec<u64>, name: &'static str| {
             let (sender, receiver) = mpsc::channel(1);
             tokio::spawn(async move {

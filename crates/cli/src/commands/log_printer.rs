@@ -13,10 +13,10 @@ use crate::commands::list::task_name;
 use crate::commands::long_lines::LongLines;
 use crate::output::Format;
 
-/// The bytes of one write.
+/// Size of the output buffer in bytes.
 const WRITTEN_AT_ONCE: usize = 64 * 1024;
 
-/// What the lines of a task are shown with.
+/// The labels printed with a task's lines.
 #[derive(Debug, Default)]
 pub struct Speaker {
     name: String,
@@ -29,7 +29,7 @@ impl Speaker {
     }
 }
 
-/// One line for programs.
+/// One line of JSON output.
 #[derive(Serialize)]
 struct Line<'a> {
     name: &'a str,
@@ -38,13 +38,13 @@ struct Line<'a> {
     line: &'a LogLine<'a>,
 }
 
-/// Where lines go, whole and in order.
+/// Writes complete lines in order.
 pub struct Printer<W> {
     format: Format,
     timestamps: bool,
     prefix: bool,
     long: LongLines,
-    /// Of tasks that have a line under way.
+    /// Labels of the tasks that have an incomplete line.
     speakers: BTreeMap<TaskId, Arc<Speaker>>,
     written: Vec<u8>,
     to: W,
@@ -63,7 +63,7 @@ impl<W: Write> Printer<W> {
         }
     }
 
-    /// The next record. It may be written later: see [`flush`](Self::flush).
+    /// Prints a record. Output is buffered until [`flush`](Self::flush).
     pub fn print(&mut self, speaker: &Arc<Speaker>, line: LogLine<'_>) -> io::Result<()> {
         if self.format == Format::Json {
             let line = Line { name: &speaker.name, node: &speaker.node, line: &line };
@@ -96,7 +96,7 @@ impl<W: Write> Printer<W> {
         Ok(())
     }
 
-    /// Shows everything that is whole: nothing more comes at once.
+    /// Writes all complete lines. Call this when no more input is immediately available.
     pub fn flush(&mut self) -> io::Result<()> {
         if !self.written.is_empty() {
             self.to.write_all(&self.written)?;
@@ -106,7 +106,7 @@ impl<W: Write> Printer<W> {
         Ok(())
     }
 
-    /// What was under way when nothing more came.
+    /// Writes any incomplete lines at the end of the input.
     pub fn finish(mut self) -> io::Result<()> {
         for line in std::mem::take(&mut self.long).rest() {
             let speaker = self.speakers.remove(&line.task).unwrap_or_default();

@@ -21,9 +21,9 @@ use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::{QUICK, Session};
 
-/// While following, new tasks of the service are looked for this often.
+/// How often follow mode polls for new tasks.
 const LOOK_FOR_TASKS: Duration = Duration::from_secs(1);
-/// Of each task so many blocks are read ahead of the others'; more stay where they are.
+/// Number of blocks read ahead per task before backpressure applies.
 const IN_HAND: usize = 4;
 
 pub async fn run(session: &Session, arguments: LogsArguments) -> Result<ExitCode, Failure> {
@@ -41,7 +41,7 @@ pub async fn run(session: &Session, arguments: LogsArguments) -> Result<ExitCode
         show(&client, &meant, &query, printer).await
     };
     match shown {
-        // Whoever read it has enough (`| head`).
+        // The reader closed the pipe (`| head`).
         Err(Stopped::Output(error)) if error.kind() == io::ErrorKind::BrokenPipe => Ok(ExitCode::Done),
         Err(Stopped::Output(error)) => Err(Failure::new(ExitCode::Failed, format!("cannot print the output: {error}"))),
         Err(Stopped::Failure(failure)) => Err(failure),
@@ -49,7 +49,7 @@ pub async fn run(session: &Session, arguments: LogsArguments) -> Result<ExitCode
     }
 }
 
-/// Why there is no more to show.
+/// Why log output stopped.
 enum Stopped {
     Output(io::Error),
     Failure(Failure),
@@ -116,7 +116,7 @@ async fn show(
         }
     }
     if missing > 0 && missing == tasks.len() {
-        return Err(Failure::new(ExitCode::Failed, "no host could be asked").into());
+        return Err(Failure::new(ExitCode::Failed, "no host could be reached").into());
     }
     Ok(())
 }
@@ -136,7 +136,7 @@ async fn send_blocks(
     Ok(())
 }
 
-/// The lines of one task, as far as there are any now.
+/// Reads the existing log lines of one task.
 pub async fn read_lines(client: &Client, task: &TaskView, query: &LogQuery) -> Result<Vec<LogLine<'static>>, Failure> {
     let mut lines = Vec::new();
     let mut blocks = client.task_log(task.id, query).await?;
@@ -146,19 +146,19 @@ pub async fn read_lines(client: &Client, task: &TaskView, query: &LogQuery) -> R
     Ok(lines)
 }
 
-/// What is known of a task that is followed.
+/// The state of a followed task.
 struct Followed {
     query: LogQuery,
     place: Position,
     reader: Reader,
 }
 
-/// Whether somebody reads the output of a task.
+/// Whether a task's output is being read.
 enum Reader {
-    /// Nobody has yet.
+    /// Not started yet.
     None,
     Reads,
-    /// It came to an end.
+    /// The stream has ended.
     Left,
 }
 
@@ -197,7 +197,7 @@ async fn follow(
                     Ok(tasks) => tasks,
                     Err(failure) if first => return Err(failure.into()),
                     Err(failure) if failure.code == ExitCode::NotFound => Vec::new(),
-                    // The cluster is between leaders; what is followed goes on.
+                    // A leader election is in progress; keep following the known tasks.
                     Err(_) => continue,
                 };
                 if !first && tasks.is_empty() && followers.is_empty() && is_gone(client, meant).await {
@@ -214,8 +214,8 @@ async fn follow(
                         let tail = if first { query.tail } else { None };
                         Followed { query: LogQuery { tail, ..query.clone() }, place: Position::default(), reader: Reader::None }
                     });
-                    // One that has not ended says more, also after its output came to an end: its container may not be
-                    // there yet, or be made anew.
+                    // An unfinished task can log again after its stream ended: its container may not exist yet, or may
+                    // be recreated.
                     match known.reader {
                         Reader::None => {}
                         Reader::Left if may_say_more(&task) => {}
@@ -240,7 +240,7 @@ fn may_say_more(task: &TaskView) -> bool {
     task.desired == DesiredState::Running && !task.phase.is_terminal()
 }
 
-/// Whether there will be no more output: the stack is removed, or the task is no longer known.
+/// Whether output has ended permanently: the stack was removed, or the task no longer exists.
 async fn is_gone(client: &Client, meant: &Meant) -> bool {
     if let Meant::Task(..) = meant {
         return tasks_of(client, meant).await.is_ok_and(|tasks| tasks.is_empty());
@@ -249,25 +249,25 @@ async fn is_gone(client: &Client, meant: &Meant) -> bool {
     found.map_err(Failure::from).is_err_and(|failure| failure.code == ExitCode::NotFound)
 }
 
-/// Where the output of a task was left, so that after a break of the connection no line is shown twice and none is
-/// left out. Lines may have the same time: those that were read at once do.
+/// The resume position in a task's log, so a reconnect neither repeats nor skips lines. Lines that were read in one
+/// batch share a timestamp.
 #[derive(Debug, Default)]
 struct Position {
-    /// Of the last line that was shown, in nanoseconds since the Unix epoch.
+    /// Timestamp of the last printed line, in nanoseconds since the Unix epoch.
     last_time: u64,
-    /// How many lines of that time were shown.
+    /// Number of printed lines with that timestamp.
     shown: usize,
-    /// How many of them may come again, while lines that were shown may come again at all.
+    /// Number of those lines still to skip after a reconnect. `None` once the replay is over.
     again: Option<usize>,
 }
 
 impl Position {
-    /// A new connection, which begins at the last line's millisecond.
+    /// Records a reconnect. The new stream restarts at the last line's millisecond.
     fn comes_again(&mut self) {
         self.again = (self.last_time > 0).then_some(self.shown);
     }
 
-    /// Whether the line is a new one.
+    /// Whether the line has not been printed yet.
     fn is_new(&mut self, time: u64) -> bool {
         match self.again {
             Some(_) if time < self.last_time => return false,
@@ -283,7 +283,7 @@ impl Position {
     }
 }
 
-/// Follows one task over breaks of the connection, without a gap and without a line twice, to the end of its output.
+/// Follows one task to the end of its output, reconnecting without gaps or duplicates.
 async fn follow_task(
     client: &Client,
     task: &TaskView,
@@ -326,14 +326,14 @@ mod tests {
     }
 
     #[test]
-    fn lines_of_one_time_are_all_shown() {
+    fn lines_with_the_same_timestamp_are_all_shown() {
         let mut place = Position::default();
         place.comes_again();
         assert_eq!(shown(&mut place, &[5, 5, 5, 6]), [5, 5, 5, 6]);
     }
 
     #[test]
-    fn after_a_break_what_was_shown_is_left_out_and_nothing_else() {
+    fn a_reconnect_skips_exactly_the_lines_already_shown() {
         let mut place = Position::default();
         place.comes_again();
         assert_eq!(shown(&mut place, &[3, 5, 5]), [3, 5, 5]);
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_set_back_hides_nothing_while_connected() {
+    fn a_backward_clock_step_hides_no_lines_while_connected() {
         let mut place = Position::default();
         place.comes_again();
         assert_eq!(shown(&mut place, &[9, 4, 4, 10]), [9, 4, 4, 10]);

@@ -5,24 +5,24 @@ use std::collections::BTreeMap;
 use stack_api::views::{LogLine, OutputStream};
 use stack_model::TaskId;
 
-/// A record of a host is no longer. A shorter one that has no line end is the end of all output.
+/// Maximum size of a host's log record. A shorter record without a newline marks the end of the output.
 const RECORD: usize = 16 * 1024;
-/// Of one line no more is held; what is longer is shown in several.
+/// Maximum buffered bytes per line. Longer lines are split.
 const LONGEST: usize = 1024 * 1024;
 
-/// The lines that are under way, by task and stream.
+/// Incomplete lines, by task and stream.
 #[derive(Debug, Default)]
 pub struct LongLines {
     under_way: BTreeMap<(TaskId, OutputStream), LogLine<'static>>,
 }
 
 impl LongLines {
-    /// The next record of a task: a line, if it is whole with it.
+    /// Adds a record, and returns the line if the record completes it.
     pub fn take<'a>(&mut self, record: LogLine<'a>) -> Option<LogLine<'a>> {
         if !record.partial && self.under_way.is_empty() {
             return Some(record);
         }
-        // The beginning of a character may have been left for the next record.
+        // An incomplete UTF-8 sequence (up to 3 bytes) may have been deferred to the next record.
         let goes_on = record.partial && record.line.len() + 3 >= RECORD;
         let key = (record.task, record.stream);
         let line = match self.under_way.remove(&key) {
@@ -39,7 +39,7 @@ impl LongLines {
         Some(line)
     }
 
-    /// What has no end, because nothing more comes.
+    /// Returns the unterminated lines at the end of the input.
     pub fn rest(self) -> impl Iterator<Item = LogLine<'static>> {
         self.under_way.into_values()
     }
@@ -60,7 +60,7 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_one_line_though_others_come_in_between() {
+    fn interleaved_parts_are_joined_into_one_line() {
         let part = "x".repeat(RECORD);
         let mut lines = LongLines::default();
         let mut take = |record| lines.take(record).map(|line| line.line.len());
@@ -75,7 +75,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_without_end_is_not_held_for_ever() {
+    fn an_unterminated_line_is_not_buffered_indefinitely() {
         let part = "x".repeat(RECORD);
         let mut lines = LongLines::default();
         let shown = (0..200).filter_map(|_| lines.take(record(1, &part, true))).map(|line| line.line.len());

@@ -1,4 +1,4 @@
-//! The commands, one file for each subject.
+//! Command implementations, one module per topic.
 
 pub mod backup;
 pub mod build;

@@ -12,29 +12,29 @@ use crate::commands::list::task_name;
 use crate::failure::{ExitCode, Failure};
 use crate::request::QUICK;
 
-/// What a name stands for.
+/// The target that a name resolves to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Meant {
-    /// All of a stack.
+    /// A whole stack.
     Stack(StackName),
-    /// All of a service.
+    /// All tasks of a service.
     Service(ServiceKey),
-    /// Whatever runs as this replica of a service: `web.1`, now or later.
+    /// Any current or future task of this replica, such as `web.1`.
     Replica(ServiceKey, String),
     /// One task.
     Task(ServiceKey, TaskId),
 }
 
-/// Which task of several is chosen.
+/// How to choose among several tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Choice {
-    /// One that runs.
+    /// A running task.
     Running,
-    /// One that runs, else the last that did.
+    /// A running task, or else the most recent one.
     Any,
 }
 
-/// What there is.
+/// The cluster objects that names are resolved against.
 #[derive(Debug, Default)]
 pub struct Known {
     stacks: Vec<StackName>,
@@ -43,7 +43,7 @@ pub struct Known {
 }
 
 impl Known {
-    /// Asks the cluster.
+    /// Fetches them from the cluster.
     pub async fn of(client: &Client) -> Result<Self, Failure> {
         let (stacks, services, tasks): (Vec<StackView>, Vec<ServiceView>, Vec<TaskView>) = tokio::try_join!(
             client.invoke(routes::STACKS, &[], QUICK),
@@ -57,8 +57,8 @@ impl Known {
         })
     }
 
-    /// Pure. `STACK`, `STACK/SERVICE`, `SERVICE`, a replica as `ps` (`web.1`) and `logs` (`web.1@node1`) print it, with or
-    /// without its stack, and a task's id or the start of it.
+    /// Pure. Resolves `STACK`, `STACK/SERVICE`, `SERVICE`, a replica as printed by `ps` (`web.1`) or `logs`
+    /// (`web.1@node1`) with or without its stack, or a task id or id prefix.
     pub fn find(&self, text: &str) -> Result<Meant, Failure> {
         if let Some(stack) = self.stacks.iter().find(|stack| stack.as_str() == text) {
             return Ok(Meant::Stack(stack.clone()));
@@ -98,14 +98,15 @@ impl Known {
             (Some(one), true) => Ok(one),
             (Some(last), false) => {
                 let names: Vec<String> = found.iter().chain([&last]).map(Meant::full_name).collect();
-                let message = format!("`{text}` can be {}", names.join(" or "));
-                Err(Failure::new(ExitCode::NotFound, message).with_hint("name one of them in full"))
+                let message = format!("`{text}` is ambiguous: it matches {}", names.join(" or "));
+                Err(Failure::new(ExitCode::NotFound, message).with_hint("use the full name"))
             }
             (None, _) => Err(self.unknown(text, stack)),
         }
     }
 
-    /// `STACK_SERVICE` and `STACK_SERVICE.SLOT`, also with the task's id behind it, as the names of containers are.
+    /// Resolves Docker-style names: `STACK_SERVICE` and `STACK_SERVICE.SLOT`, optionally followed by the task id as in
+    /// container names.
     fn in_dockers_words(&self, text: &str) -> Option<Meant> {
         if let Some((_, last)) = text.rsplit_once('.')
             && let Some(task) = self.tasks.iter().find(|task| task.id.to_string() == last)
@@ -118,27 +119,29 @@ impl Known {
         })
     }
 
-    /// Pure. The one service that a command is for.
+    /// Pure. Resolves a name to exactly one service.
     pub fn service(&self, text: &str) -> Result<ServiceKey, Failure> {
         match self.find(text)? {
             Meant::Service(key) => Ok(key),
             Meant::Stack(stack) => {
                 let mut services = self.services_of(&stack);
-                let usage = || Failure::new(ExitCode::Usage, format!("`{text}` is a stack and no service"));
+                let usage = || Failure::new(ExitCode::Usage, format!("`{text}` is a stack, not a service"));
                 let only = services.next().ok_or_else(usage)?;
                 match services.next() {
                     None => Ok(only),
-                    Some(other) => Err(usage().with_hint(format!("name one of its services: `{only}` or `{other}`"))),
+                    Some(other) => {
+                        Err(usage().with_hint(format!("specify one of its services: `{only}` or `{other}`")))
+                    }
                 }
             }
             Meant::Replica(key, _) | Meant::Task(key, _) => {
                 Err(Failure::new(ExitCode::Usage, format!("`{text}` is one task of {key}"))
-                    .with_hint(format!("name the service: `{key}`")))
+                    .with_hint(format!("specify the service: `{key}`")))
             }
         }
     }
 
-    /// Pure. The one task that a command is for: of a service or slot one that runs, the first by its slot.
+    /// Pure. Resolves a name to exactly one task. For a service or slot, picks the running task with the lowest slot.
     pub fn task(&self, text: &str, choice: Choice) -> Result<&TaskView, Failure> {
         let meant = match self.find(text)? {
             Meant::Stack(_) => Meant::Service(self.service(text)?),
@@ -155,12 +158,12 @@ impl Known {
             (!runs(task), task.desired != DesiredState::Running, !task.ready, slot, Reverse(task.created_at))
         };
         eligible.min_by_key(rank).ok_or_else(|| {
-            Failure::new(ExitCode::NotFound, format!("no task of {} runs", meant.full_name()))
+            Failure::new(ExitCode::NotFound, format!("no task of {} is running", meant.full_name()))
                 .with_hint(format!("`stack ps --all {}` shows why", meant.stack()))
         })
     }
 
-    /// The tasks that are meant; all, if nothing is named.
+    /// The matching tasks, or all tasks if no name is given.
     pub fn tasks_of<'known, 'meant>(
         &'known self,
         meant: Option<&'meant Meant>,
@@ -213,7 +216,7 @@ impl Meant {
         }
     }
 
-    /// The stack that it is of.
+    /// The stack that the target belongs to.
     pub const fn stack(&self) -> &StackName {
         match self {
             Self::Stack(stack) => stack,
@@ -221,7 +224,7 @@ impl Meant {
         }
     }
 
-    /// The service that it is of, unless it is a whole stack.
+    /// The service that the target belongs to, or `None` for a whole stack.
     pub const fn service(&self) -> Option<&ServiceKey> {
         match self {
             Self::Stack(_) => None,
@@ -229,13 +232,13 @@ impl Meant {
         }
     }
 
-    /// What its tasks are asked for by; [`has`](Self::has) chooses among them.
+    /// The query that fetches candidate tasks; filter the result with [`has`](Self::has).
     pub fn query(&self) -> TaskQuery {
         let service = self.service().map(|key| key.service.to_string());
         TaskQuery { stack: Some(self.stack().to_string()), service, node: None }
     }
 
-    /// Whether a task of its service is meant.
+    /// Whether a task of the target's service matches.
     pub fn has(&self, task: &TaskView) -> bool {
         match self {
             Self::Stack(_) | Self::Service(_) => true,
@@ -245,7 +248,7 @@ impl Meant {
     }
 }
 
-/// A failure that says that there is no such thing, with what was probably meant.
+/// Adds a "did you mean" hint to a not-found error.
 pub fn suggest<'a>(failure: Failure, written: &str, candidates: impl IntoIterator<Item = &'a str>) -> Failure {
     match did_you_mean(written, candidates) {
         Some(meant) if failure.code == ExitCode::NotFound => failure.with_hint(format!("did you mean `{meant}`?")),
@@ -253,7 +256,7 @@ pub fn suggest<'a>(failure: Failure, written: &str, candidates: impl IntoIterato
     }
 }
 
-/// What a command says of a node that it does not find.
+/// Adds a suggestion to the error for an unknown node.
 pub async fn suggest_node(client: &Client, failure: Failure, written: &str) -> Failure {
     if failure.code != ExitCode::NotFound {
         return failure;
@@ -262,7 +265,7 @@ pub async fn suggest_node(client: &Client, failure: Failure, written: &str) -> F
     suggest(failure, written, nodes.iter().map(|node| node.name.as_str()))
 }
 
-/// What a command that is for whole stacks says of a name that it does not find.
+/// Adds a suggestion to the error for an unknown name in a command that takes a whole stack.
 pub async fn suggest_stack(client: &Client, failure: Failure, written: &str) -> Failure {
     if failure.code != ExitCode::NotFound && !written.contains('/') {
         return failure;
@@ -271,8 +274,8 @@ pub async fn suggest_stack(client: &Client, failure: Failure, written: &str) -> 
     if let Some((stack, _service)) = written.split_once('/')
         && stacks.iter().any(|view| view.name.as_str() == stack)
     {
-        return Failure::new(ExitCode::Usage, format!("`{written}` is no stack but a part of `{stack}`"))
-            .with_hint(format!("`stack scale {written}=0` ends the tasks of a service"));
+        return Failure::new(ExitCode::Usage, format!("`{written}` is not a stack but part of `{stack}`"))
+            .with_hint(format!("`stack scale {written}=0` stops the tasks of a service"));
     }
     suggest(failure, written, stacks.iter().map(|view| view.name.as_str()))
 }
@@ -316,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn every_name_that_is_printed_is_understood() {
+    fn every_printed_name_resolves() {
         let id = TaskId::from_bits(u128::MAX / 3).to_string();
         let second = TaskId::from_bits(u128::MAX / 21).to_string();
         for (text, meant) in [
@@ -337,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn a_command_gets_a_task_that_runs() {
+    fn a_running_task_is_preferred() {
         let mut known = known();
         known.tasks.push(task(u128::MAX / 13, "shop/db", 2, "node2"));
         let replica = |known: &Known, text: &str, choice| {
@@ -351,17 +354,17 @@ mod tests {
         }
         assert_eq!(replica(&known, "shop/db", Choice::Running), found("shop/db", 2, Phase::Running));
         assert_eq!(replica(&known, "blog", Choice::Any), found("blog/web", 1, Phase::Failed));
-        assert_eq!(replica(&known, "blog", Choice::Running), Err("no task of blog/web runs".to_owned()));
+        assert_eq!(replica(&known, "blog", Choice::Running), Err("no task of blog/web is running".to_owned()));
         assert_eq!(known.task("shop", Choice::Any).unwrap_err().code, ExitCode::Usage);
     }
 
     #[test]
-    fn what_is_not_there_or_not_clear_is_said_with_what_may_be_meant() {
+    fn unknown_and_ambiguous_names_get_suggestions() {
         for (text, said) in [
             ("shop/wbe", "there is no service or task `shop/wbe` (did you mean `shop/web`?)"),
             ("shpo", "there is no stack, service or task `shpo` (did you mean `shop`?)"),
-            ("web.1", "`web.1` can be shop/web.1 or blog/web.1 (name one of them in full)"),
-            ("web", "`web` can be shop/web or blog/web (name one of them in full)"),
+            ("web.1", "`web.1` is ambiguous: it matches shop/web.1 or blog/web.1 (use the full name)"),
+            ("web", "`web` is ambiguous: it matches shop/web or blog/web (use the full name)"),
         ] {
             assert_eq!(found(text).as_ref().map_err(String::as_str), Err(said));
         }

@@ -12,7 +12,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{QUICK, Session};
 
-/// `KEY=VALUE` or `KEY`.
+/// Parses labels of the form `KEY=VALUE` or `KEY`.
 pub fn labels_of(labels: Vec<String>) -> BTreeMap<String, String> {
     labels
         .into_iter()
@@ -50,11 +50,11 @@ pub async fn run(session: &Session, command: NetworkCommand) -> Result<ExitCode,
                 NetworkSpec { labels, internal, encrypted, attachable, ipv6, mtu, subnets, ..NetworkSpec::default() };
             let request = PutNetworkRequest { spec };
             let _: Written = client.call(routes::PUT_NETWORK, &[&name], None::<&()>, Some(&request), QUICK).await?;
-            output::story(&format!("network {name} is there; a stack uses it with `external: true`"));
+            output::story(&format!("created network {name}; a stack can use it with `external: true`"));
         }
         NetworkCommand::Rm { name } => {
             let _: Written = client.invoke(routes::REMOVE_NETWORK, &[&name], QUICK).await?;
-            output::story(&format!("network {name} is gone"));
+            output::story(&format!("removed network {name}"));
         }
     }
     Ok(ExitCode::Done)

@@ -71,12 +71,12 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
         NodeCommand::Activate { node } => {
             let request = UpdateNodeRequest { availability: Some(Availability::Active), ..Default::default() };
             let node = update(&client, &node, &request).await?;
-            output::story(&format!("{} takes tasks", node.name));
+            output::story(&format!("{} accepts tasks", node.name));
         }
         NodeCommand::Pause { node } => {
             let request = UpdateNodeRequest { availability: Some(Availability::Pause), ..Default::default() };
             let node = update(&client, &node, &request).await?;
-            output::story(&format!("{} keeps its tasks and takes no new ones", node.name));
+            output::story(&format!("{} keeps its tasks and accepts no new ones", node.name));
         }
         NodeCommand::Promote { node } => set_role(&client, &node, NodeRole::Controller).await?,
         NodeCommand::Demote { node } => set_role(&client, &node, NodeRole::Worker).await?,
@@ -89,7 +89,9 @@ pub async fn run(session: &Session, command: NodeCommand) -> Result<ExitCode, Fa
                 };
             output::story(&format!("{node} is no longer a member"));
             for volume in removed.lost_volumes {
-                output::data_warning(&format!("volume {volume} was only there: its tasks start with an empty one"));
+                output::data_warning(&format!(
+                    "the only copy of volume {volume} was on that node: its tasks start with an empty volume"
+                ));
             }
             for image in removed.lost_images {
                 output::data_warning(&format!("no other host has {image}"));
@@ -130,8 +132,8 @@ async fn update(client: &stack_api::Client, node: &str, request: &UpdateNodeRequ
 async fn set_role(client: &stack_api::Client, node: &str, role: NodeRole) -> Result<(), Failure> {
     let request = SetRoleRequest { role };
     match client.call(routes::SET_ROLE, &[node], None::<&()>, Some(&request), QUICK).await {
-        Ok(Written { changed: true, .. }) => output::story(&format!("{node} becomes a {}", role.as_str())),
-        Ok(Written { changed: false, .. }) => output::story(&format!("{node} is a {} already", role.as_str())),
+        Ok(Written { changed: true, .. }) => output::story(&format!("{node} is becoming a {}", role.as_str())),
+        Ok(Written { changed: false, .. }) => output::story(&format!("{node} is already a {}", role.as_str())),
         Err(error) => return Err(suggest_node(client, error.into(), node).await),
     }
     Ok(())

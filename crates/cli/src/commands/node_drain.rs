@@ -1,4 +1,4 @@
-//! The end of tasks on a drained node, and the volumes that keep some of them there.
+//! Waits for tasks to leave a drained node, and handles the volumes that pin tasks to it.
 
 use std::time::{Duration, Instant};
 
@@ -12,12 +12,12 @@ use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::QUICK;
 
-/// For the copies of all images of a node.
+/// Timeout for copying all of a node's images to other hosts.
 const COPY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The volumes that keep tasks on a node, or would if their services had any.
+/// The volumes that pin tasks to a node, including those of services that currently have no tasks.
 async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
-    // A controller of an earlier release does not know, and moves everything.
+    // Older controllers cannot list volumes and move every task.
     let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
     volumes
         .into_iter()
@@ -25,7 +25,7 @@ async fn binding(client: &Client, node: &str) -> Vec<VolumeView> {
         .collect()
 }
 
-/// Follows a node that was drained. `move_volumes`: its volumes leave it, too. `wait`: until no task is left.
+/// Completes a drain. `move_volumes` also moves the node's volumes; `wait` waits until no task is left.
 pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) -> Result<ExitCode, Failure> {
     output::story(&format!("{node} is draining; `stack ps --node {node}` shows the remaining tasks"));
     if move_volumes {
@@ -34,15 +34,15 @@ pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) 
     let staying = binding(client, node).await;
     for volume in &staying {
         for service in volume.bound.get(node).into_iter().flatten() {
-            output::story(&format!("{service} stays there: its volume {} is on no other host", volume.name));
+            output::story(&format!("{service} stays on the node: no other host has its volume {}", volume.name));
         }
         if !volume.bound.contains_key(node) {
-            output::story(&format!("volume {} stays there, and is on no other host", volume.name));
+            output::story(&format!("volume {} stays on the node, and no other host has it", volume.name));
         }
     }
     if !staying.is_empty() {
         output::hint(&format!(
-            "`stack node drain {node} --move-volumes` takes them along; `stack scale SERVICE=0` ends a service"
+            "`stack node drain {node} --move-volumes` moves them too; `stack scale SERVICE=0` stops a service"
         ));
     }
     if !wait {
@@ -64,7 +64,7 @@ pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) 
                 return Ok(ExitCode::Done);
             }
             (0, _) => {
-                let message = format!("volumes keep {} tasks on {node}", bound.len());
+                let message = format!("volumes pin {} tasks to {node}", bound.len());
                 return Err(Failure::new(ExitCode::NotConverged, message));
             }
             (count, _) => output::status(&format!("{node}: {count} tasks are leaving")),
@@ -73,7 +73,7 @@ pub async fn go_on(client: &Client, node: &str, move_volumes: bool, wait: bool) 
     }
 }
 
-/// Waits until other hosts have the images of a node, if there are hosts to take them.
+/// Waits until a node's images are replicated to other hosts, if any are available.
 async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
     let until = Instant::now() + COPY_TIMEOUT;
     loop {
@@ -81,7 +81,7 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
         let takes_copies =
             |other: &&NodeView| other.readiness == Readiness::Ready && other.availability != Availability::Drain;
         let others: Vec<&String> = nodes.iter().filter(takes_copies).map(|other| &other.name).collect();
-        // A controller of an earlier release keeps no images.
+        // Older controllers have no built-in registry.
         let images: Vec<ClusterImageView> = client.invoke(routes::IMAGES, &[], QUICK).await.unwrap_or_default();
         let is_left = |image: &&ClusterImageView| {
             image.hosts.iter().any(|host| host == node) && !image.hosts.iter().any(|host| others.contains(&host))
@@ -90,7 +90,7 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
         match images.iter().filter(is_left).count() {
             0 => return Ok(()),
             count if others.is_empty() || !is_up => {
-                output::story(&format!("{count} images stay there: they cannot be copied to another host now"));
+                output::story(&format!("{count} images stay on the node: they cannot be copied to another host now"));
                 return Ok(());
             }
             count if Instant::now() >= until => {
@@ -106,7 +106,7 @@ async fn wait_for_images(client: &Client, node: &str) -> Result<(), Failure> {
     }
 }
 
-/// Waits until other hosts have newer standby copies than those of a node, as far as they can.
+/// Waits until a node's standby copies are replaced by newer ones on other hosts, where possible.
 async fn wait_for_standbys(client: &Client, node: &str) {
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await.unwrap_or_default();
@@ -115,7 +115,7 @@ async fn wait_for_standbys(client: &Client, node: &str) {
         if left.iter().all(|(_, standby)| standby.problem.is_some()) {
             for (name, standby) in left {
                 let problem = standby.problem.as_deref().unwrap_or_default();
-                output::story(&format!("the only standby copy of {name} stays there: {problem}"));
+                output::story(&format!("the only standby copy of {name} stays on the node: {problem}"));
             }
             return;
         }
@@ -124,7 +124,7 @@ async fn wait_for_standbys(client: &Client, node: &str) {
     }
 }
 
-/// Moves all volumes that keep tasks on a node.
+/// Moves all volumes that pin tasks to a node.
 async fn move_all(client: &Client, node: &str) -> Result<(), Failure> {
     let mut begun = Vec::new();
     let mut failed: Option<Failure> = None;
@@ -138,7 +138,7 @@ async fn move_all(client: &Client, node: &str) -> Result<(), Failure> {
         match begin_move(client, &volume.name, None).await {
             Ok(written) => begun.push((volume.name, written.revision)),
             Err(failure) => {
-                output::story(&format!("{} stays: {}", volume.name, failure.message));
+                output::story(&format!("{} was not moved: {}", volume.name, failure.message));
                 failed.get_or_insert(failure);
             }
         }

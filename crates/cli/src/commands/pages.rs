@@ -1,4 +1,4 @@
-//! `stack pages`: manual pages and completions for packages, from the help texts.
+//! `stack pages`: generates man pages and shell completions from the help text, for packages.
 
 use std::fs;
 use std::path::Path;
@@ -30,7 +30,12 @@ pub fn write(directory: &Path) -> Result<ExitCode, Failure> {
         Ok(help) if help.status.success() => {
             fs::write(manual.join("stackd.8"), page("stackd", 8, &String::from_utf8_lossy(&help.stdout)))?;
         }
-        _ => return Err(Failure::new(ExitCode::Failed, format!("{} --help cannot be read", daemon.display()))),
+        _ => {
+            return Err(Failure::new(
+                ExitCode::Failed,
+                format!("cannot read the output of {} --help", daemon.display()),
+            ));
+        }
     }
     for shell in [Shell::Bash, Shell::Zsh, Shell::Fish] {
         clap_complete::generate_to(shell, &mut Arguments::command(), "stack", directory)?;
@@ -38,10 +43,10 @@ pub fn write(directory: &Path) -> Result<ExitCode, Failure> {
     Ok(ExitCode::Done)
 }
 
-/// Pure. A help text as a manual page, line by line as it is.
+/// Pure. Converts help text to a man page, preserving its lines.
 fn page(name: &str, section: u8, help: &str) -> String {
     let (about, rest) = help.split_once("\n\n").unwrap_or((help, ""));
-    // A line may not begin with a dot or an apostrophe, and a backslash begins a command.
+    // In roff, a leading dot or apostrophe starts a request and a backslash starts an escape.
     let text: String =
         rest.lines().map(|line| format!("\\&{}\n", line.replace('\\', "\\e").replace('-', "\\-"))).collect();
     format!(

@@ -15,7 +15,7 @@ use crate::output::{self, Format};
 use crate::request::{Patience, SLOW, Session};
 use crate::stack_files;
 
-/// Of a directory with more entries the text names only the top level.
+/// For directories with more entries than this, text output lists only the top level.
 const MAX_LISTED_ENTRIES: usize = 50;
 
 pub async fn plan(session: &Session, arguments: PlanArguments) -> Result<ExitCode, Failure> {
@@ -44,7 +44,7 @@ pub async fn plan(session: &Session, arguments: PlanArguments) -> Result<ExitCod
     Ok(if plan.changed && arguments.exit_code { ExitCode::WouldChange } else { ExitCode::Done })
 }
 
-/// A plan as people read it.
+/// Formats a plan as human-readable lines.
 fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
     if !plan.changed {
         return vec![format!("stack {stack}: no change")];
@@ -76,7 +76,7 @@ fn plan_lines(stack: &str, plan: &PlanView) -> Vec<String> {
             lines.push(format!("    stop {stop}"));
         }
         if service.replaces > 0 {
-            lines.push(format!("    {} tasks would be replaced, in turn", service.replaces));
+            lines.push(format!("    {} tasks would be replaced, one after another", service.replaces));
         }
         lines.extend(service.notes.iter().map(|note| format!("    {note}")));
         if let Some(unplaced) = &service.unplaced {
@@ -113,7 +113,7 @@ fn other_uploads<'a>(request: &DeployRequest, builds: impl Iterator<Item = &'a B
 
 /// Pure.
 fn upload_lines(uploads: &[Upload]) -> Vec<String> {
-    let mut lines: Vec<String> = uploads.first().map(|_| "from this computer:".to_owned()).into_iter().collect();
+    let mut lines: Vec<String> = uploads.first().map(|_| "from this machine:".to_owned()).into_iter().collect();
     for Upload { kind, source, bytes, files, stored } in uploads {
         let size = bytes.map(|bytes| format!(" ({})", output::bytes(bytes))).unwrap_or_default();
         if *stored {
@@ -125,10 +125,7 @@ fn upload_lines(uploads: &[Upload]) -> Vec<String> {
         let listed: Vec<&String> = files.iter().filter(is_listed).collect();
         lines.extend(listed.iter().map(|path| format!("    {}", path.escape_debug())));
         if listed.len() < files.len() {
-            lines.push(format!(
-                "    and {} entries below these; `--format json` lists them",
-                files.len() - listed.len()
-            ));
+            lines.push(format!("    and {} nested entries; `--format json` lists them", files.len() - listed.len()));
         }
     }
     lines

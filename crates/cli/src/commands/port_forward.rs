@@ -1,4 +1,4 @@
-//! `stack port-forward`: ports of this machine that lead to ports of a task.
+//! `stack port-forward`: forwards local ports to a task.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +17,7 @@ use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::Session;
 
-/// Who is connected to. A service has other tasks after an update.
+/// The forwarding target. A service's tasks change when it is updated.
 struct Target {
     client: Client,
     written: String,
@@ -56,16 +56,16 @@ pub async fn port_forward(session: &Session, arguments: PortForwardArguments) ->
     let mut listeners = JoinSet::new();
     for Forwarding { at, port } in arguments.ports {
         let failed = |error: io::Error| {
-            let failure = Failure::new(ExitCode::Failed, format!("cannot listen at {at}: {error}"));
-            failure.with_hint(format!("port 0 takes any that is free: 0:{port}"))
+            let failure = Failure::new(ExitCode::Failed, format!("cannot listen on {at}: {error}"));
+            failure.with_hint(format!("use port 0 to pick a free port: 0:{port}"))
         };
         let listener = TcpListener::bind(at).await.map_err(failed)?;
         let at = listener.local_addr()?;
-        output::data(&format!("{at} leads to port {port} of {}", target.written));
+        output::data(&format!("forwarding {at} to port {port} of {}", target.written));
         listeners.spawn(listen(listener, port, Arc::clone(&target)));
     }
     session.learn();
-    // They end with this command.
+    // The listeners run until the command exits.
     listeners.join_all().await;
     Ok(ExitCode::Done)
 }
@@ -73,7 +73,7 @@ pub async fn port_forward(session: &Session, arguments: PortForwardArguments) ->
 async fn listen(listener: TcpListener, port: u16, target: Arc<Target>) {
     loop {
         let Ok((connection, _)) = listener.accept().await else {
-            // Too many files are open: some will be closed.
+            // Out of file descriptors; retry after some have been closed.
             tokio::time::sleep(std::time::Duration::from_millis(100)).await;
             continue;
         };
@@ -93,9 +93,9 @@ async fn listen(listener: TcpListener, port: u16, target: Arc<Target>) {
     }
 }
 
-/// The client shall not take the end of a broken connection for that of the data.
+/// Resets the connection so that the client does not mistake a failure for a clean EOF.
 fn reset(connection: &TcpStream) {
-    // One that is gone needs nothing.
+    // Fails only if the connection is already closed.
     let _ = connection.set_zero_linger();
 }
 
@@ -111,7 +111,7 @@ async fn carry(mut connection: TcpStream, conversation: Conversation) -> Result<
             };
             let is_end = frame == Frame::EndOfInput;
             if sender.send(frame).await.is_err() || is_end {
-                // The other direction says how it ends.
+                // The other direction determines the result.
                 return std::future::pending::<io::Result<Ended>>().await;
             }
         }
@@ -150,7 +150,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ports_are_given_as_people_write_them() {
+    fn port_mappings_are_parsed() {
         let parsed = |text: &str| text.parse::<Forwarding>().map(|found| (found.at.to_string(), found.port));
         for (text, at, port) in [
             ("8080", "127.0.0.1:8080", 8080),

@@ -1,4 +1,4 @@
-//! `stack registry`: credentials of the cluster.
+//! `stack registry`: the cluster's registry credentials.
 
 use std::io::Read;
 
@@ -20,13 +20,13 @@ pub async fn run(session: &Session, command: RegistryCommand) -> Result<ExitCode
             std::io::stdin().lock().take(64 * 1024).read_to_string(&mut password)?;
             let password = password.trim_end_matches(['\r', '\n']).to_owned();
             if password.is_empty() {
-                return Err(Failure::new(ExitCode::Usage, "no password came on standard input")
+                return Err(Failure::new(ExitCode::Usage, "no password was provided on standard input")
                     .with_hint(format!("`stack registry login {registry} --username {username} < FILE`")));
             }
             let request = SetRegistryRequest { credential: RegistryCredential { username, password } };
             let _: Written =
                 client.call(routes::SET_REGISTRY, &[&registry], None::<&()>, Some(&request), QUICK).await?;
-            output::story(&format!("the hosts now present this credential to {registry}"));
+            output::story(&format!("the hosts now use this credential for {registry}"));
         }
         RegistryCommand::Ls(arguments) => {
             let registries: Vec<RegistryView> = client.invoke(routes::REGISTRIES, &[], QUICK).await?;
@@ -36,7 +36,7 @@ pub async fn run(session: &Session, command: RegistryCommand) -> Result<ExitCode
         }
         RegistryCommand::Logout { registry } => {
             let _: Written = client.invoke(routes::REMOVE_REGISTRY, &[&registry], QUICK).await?;
-            output::story(&format!("the credential of {registry} is forgotten"));
+            output::story(&format!("removed the credential for {registry}"));
         }
     }
     Ok(ExitCode::Done)

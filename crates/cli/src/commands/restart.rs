@@ -34,7 +34,7 @@ pub async fn restart(
         }
     }
     let mut asked = services.clone();
-    // A task that is replaced with its service is not replaced twice.
+    // Skip tasks whose whole service is restarted anyway.
     tasks.retain(|(_, service)| !services.contains(service));
     asked.extend(tasks.iter().map(|(_, service)| service.clone()));
     let request = RestartRequest { services, before: None, tasks: tasks.into_iter().map(|(task, _)| task).collect() };
@@ -51,16 +51,16 @@ pub async fn restart(
     Ok(ExitCode::Done)
 }
 
-/// The task that a name stands for: of a replica the one that runs, or ran last.
+/// Resolves a name to a task. For a replica, its running or most recent task.
 async fn present_task(client: &Client, meant: &Meant, name: &str) -> Result<(TaskId, ServiceKey), Failure> {
     let tasks: Vec<TaskView> = client.call(routes::TASKS, &[], Some(&meant.query()), None::<&()>, QUICK).await?;
     let found = tasks.into_iter().filter(|task| meant.has(task));
     let found = found.max_by_key(|task| (task.desired == DesiredState::Running, task.created_at));
-    let gone = || Failure::new(ExitCode::NotFound, format!("`{name}` is gone"));
+    let gone = || Failure::new(ExitCode::NotFound, format!("`{name}` no longer exists"));
     found.map(|task| (task.id, task.service)).ok_or_else(gone)
 }
 
-/// After a deploy: the services that it did not change are restarted.
+/// Restarts the services that a deploy left unchanged.
 pub async fn restart_rest(
     client: &Client,
     stack: &StackName,

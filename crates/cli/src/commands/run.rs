@@ -1,4 +1,4 @@
-//! `stack run`: a container of its own for one command, with all that a service has.
+//! `stack run`: runs one command in a new container with a service's configuration.
 
 use stack_api::routes;
 use stack_api::tasks::RunRequest;
@@ -28,7 +28,7 @@ pub async fn run(session: &Session, arguments: RunArguments) -> Result<ExitCode,
         size: terminal_size().filter(|_| tty),
     };
     let conversation = client.converse(routes::RUN, &[service.stack.as_str()], &request).await?;
-    // Nothing would end a container that its client has left.
+    // No detach keys: nothing would stop the container after the client detached.
     let wanted = Wanted { input, tty, keys: None, signals: true };
     let code = connect(conversation, wanted).await?;
     exit(session, code)

@@ -18,12 +18,12 @@ use crate::request::SLOW;
 use crate::stack_files::with_home;
 use crate::{output, prompt};
 
-/// The most conflicts that a deploy prints; `stack plan` prints all.
+/// Maximum number of conflicts that a deploy prints; `stack plan` prints all.
 const MAX_WARNINGS: usize = 20;
 
 struct Previewed {
     path: MountedPath,
-    /// `None`: it does not exist here.
+    /// `None` if the path does not exist locally.
     source: Option<Source>,
     preview: MountPreview,
 }
@@ -40,7 +40,7 @@ fn cannot_ship(path: &MountedPath) -> impl Fn(SourceError) -> Failure {
     }
 }
 
-/// Pure. The services that mount a volume, and where.
+/// Pure. The services that mount a volume, with their mount paths.
 fn targets(spec: &StackSpec, volume: &str) -> Vec<(ServiceName, String)> {
     let all = spec
         .services
@@ -51,7 +51,7 @@ fn targets(spec: &StackSpec, volume: &str) -> Vec<(ServiceName, String)> {
         .collect()
 }
 
-/// Pure. An entry as the stack file would name it.
+/// Pure. Formats an entry's path as it would appear in the stack file.
 fn shown(source: &str, entry: &str) -> String {
     if entry.is_empty() || entry == SINGLE_FILE {
         source.to_owned()
@@ -64,16 +64,16 @@ fn shown(source: &str, entry: &str) -> String {
 fn conflict_text(source: &str, node: &str, Conflict { path, kind }: &Conflict) -> String {
     let reason = match kind {
         ConflictKind::Modified => format!("a container on {node} has changed it"),
-        ConflictKind::Created => format!("a container on {node} has created its own"),
+        ConflictKind::Created => format!("a container on {node} has created a file at the same path"),
         ConflictKind::Database => format!("it holds a database on {node}"),
-        ConflictKind::Emptied => format!("it is empty here, and its files on {node} may be data"),
+        ConflictKind::Emptied => format!("it is empty locally, and its files on {node} may be data"),
         ConflictKind::Type => format!("it has data on {node}, and is a file on one side and a directory on the other"),
     };
     format!("conflict: {} is not updated, because {reason}", shown(source, path))
 }
 
 impl Mounts {
-    /// Reads the files, and asks the cluster. Only names, sizes and digests leave this computer.
+    /// Scans the files and compares them with the cluster. Only names, sizes and digests are sent.
     pub async fn preview(client: &Client, spec: &StackSpec, paths: Vec<MountedPath>) -> Result<Self, Failure> {
         let mut mounts = Vec::new();
         for path in paths {
@@ -89,7 +89,7 @@ impl Mounts {
             let stack = [spec.name.as_str()];
             let preview = match client.call(routes::PREVIEW_MOUNT, &stack, None::<&()>, Some(&request), SLOW).await {
                 Err(ClientError::Refused(body)) if body.code == ErrorCode::NotFound => {
-                    let message = format!("the cluster has an earlier release, which cannot ship `{}`", path.source);
+                    let message = format!("the cluster runs an older release, which cannot ship `{}`", path.source);
                     return Err(Failure::new(ExitCode::Failed, message).with_hint("update `stackd` on all hosts first"));
                 }
                 response => response?,
@@ -108,7 +108,9 @@ impl Mounts {
     fn losses(&self) -> Vec<String> {
         let loss = |source: &str, TaskPath { task, path }: &TaskPath| {
             format!(
-                "task {task} has data in a tmpfs at {path}, which ends with this deploy; `{source}` is durable from then on. To keep the data, copy it first: stack exec {task} -- tar -cC {path} . | tar -x --skip-old-files -C {source}"
+                "task {task} has data in a tmpfs at {path}, which this deploy discards; `{source}` is persistent \
+                 from then on. To keep the data, copy it first: stack exec {task} -- tar -cC {path} . | tar -x \
+                 --skip-old-files -C {source}"
             )
         };
         let of_host =
@@ -120,7 +122,10 @@ impl Mounts {
         let mut lines = Vec::new();
         for (source, MountHost { node, preview, has_stranded_data, problem }) in self.hosts() {
             if *has_stranded_data {
-                lines.push(format!("{node} has data of {source} from before it was lost, which no task sees. `stack volume backup --node {node}` saves it, `stack volume rm --node {node}` removes it"));
+                lines.push(format!(
+                    "{node} has data for {source} from before the node was lost, which no task uses. `stack volume \
+                     backup --node {node}` saves it, `stack volume rm --node {node}` removes it"
+                ));
             }
             lines.extend(
                 problem.iter().map(|problem| format!("conflicts of {source} on {node} are unknown: {problem}")),
@@ -130,12 +135,12 @@ impl Mounts {
         lines
     }
 
-    /// All warnings about data.
+    /// All warnings about data loss and conflicts.
     pub fn warnings(&self) -> Vec<String> {
         [self.losses(), self.conflicts()].concat()
     }
 
-    /// Prints the warnings before anything changes. On a terminal, a loss of data needs a confirmation.
+    /// Prints the warnings before anything changes. On a terminal, data loss requires confirmation.
     pub fn warn(&self) -> Result<(), Failure> {
         let (losses, conflicts) = (self.losses(), self.conflicts());
         for warning in losses.iter().chain(conflicts.iter().take(MAX_WARNINGS)) {
@@ -153,7 +158,7 @@ impl Mounts {
         Ok(())
     }
 
-    /// Uploads the files that the cluster lacks, and names them in the specification.
+    /// Uploads the files that the cluster lacks, and references them in the spec.
     pub async fn upload(&self, client: &Client, spec: &mut StackSpec) -> Result<(), Failure> {
         for mount in &self.0 {
             let mut image = None;
@@ -168,7 +173,7 @@ impl Mounts {
         Ok(())
     }
 
-    /// Names the files in the specification of a plan, without an upload. Returns what a deploy would need.
+    /// References the files in a plan's spec without uploading them. Returns the uploads that a deploy would need.
     pub fn plan(&self, spec: &mut StackSpec) -> Vec<Upload> {
         let upload = |mount: &Previewed| {
             // New files have no image yet. Any other digest makes the plan show a change.
@@ -195,7 +200,7 @@ impl Previewed {
         let name = &self.path.source;
         let Some(source) = &self.source else {
             if self.preview.stored.as_ref().is_some_and(|files| !files.placeholder) {
-                output::note(&format!("{name} does not exist here, so it keeps the files of the last deploy"));
+                output::note(&format!("{name} does not exist locally, so the files from the last deploy are kept"));
             }
             return;
         };
@@ -204,13 +209,13 @@ impl Previewed {
         }
         for entry in source.escaping_links().take(MAX_WARNINGS) {
             output::note(&format!(
-                "{} is a symbolic link out of {name}: its target is not shipped",
+                "{} is a symbolic link that points outside {name}: its target is not shipped",
                 shown(name, entry)
             ));
         }
     }
 
-    /// `image`: of the files, unless the cluster has them.
+    /// `image` is the digest of the image with the files, unless the cluster already has them.
     fn pin(&self, spec: &mut StackSpec, image: Option<Digest>) {
         let new = || {
             let source = self.source.as_ref()?;

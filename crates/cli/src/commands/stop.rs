@@ -14,7 +14,7 @@ use crate::failure::{ExitCode, Failure};
 use crate::output;
 use crate::request::{Patience, Session};
 
-/// The services that names stand for.
+/// Resolves names to services.
 async fn services(client: &Client, names: &[String]) -> Result<BTreeSet<ServiceKey>, Failure> {
     let known = Known::of(client).await?;
     let mut services = BTreeSet::new();
@@ -41,7 +41,7 @@ pub async fn stop(session: &Session, names: &[String], detach: bool, timeout: Du
     let request = ServicesRequest { services: services(&client, names).await? };
     let written: Written = client.call(routes::STOP, &[], None::<&()>, Some(&request), patience.quick()).await?;
     if !written.changed {
-        output::story("nothing runs that could be stopped");
+        output::story("nothing is running");
     }
     if !detach {
         for stack in stacks(&request.services) {

@@ -1,4 +1,4 @@
-//! The streams of a process in a task, connected to those of this command.
+//! Connects this command's stdio to a process in a task.
 
 use std::io::{IsTerminal as _, Read as _};
 use std::os::fd::AsFd;
@@ -16,7 +16,7 @@ use tokio::sync::mpsc::Sender;
 use crate::failure::{ExitCode, Failure, chain};
 use crate::request::Session;
 
-/// Signals that go to the process. A second one of these within the same run ends this command.
+/// Signals forwarded to the process. Receiving the same one twice in a row exits this command.
 const PASSED_ON: [Signal; 6] =
     [Signal::SIGINT, Signal::SIGTERM, Signal::SIGQUIT, Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2];
 
@@ -27,14 +27,14 @@ nix::ioctl_read_bad!(
     nix::libc::winsize
 );
 
-/// The size of the terminal that this command stands on, if it does.
+/// The size of this command's terminal, if it has one.
 pub fn terminal_size() -> Option<WindowSize> {
     use std::os::fd::AsRawFd as _;
 
     let mut size = nix::libc::winsize { ws_row: 0, ws_col: 0, ws_xpixel: 0, ws_ypixel: 0 };
-    // SAFETY: the descriptor is open, and the call writes one structure of this type.
+    // SAFETY: the descriptor is open, and the ioctl writes one struct of this type.
     unsafe { window_size(std::io::stdout().as_raw_fd(), &raw mut size) }
-        // SAFETY: the same.
+        // SAFETY: as above.
         .or_else(|_| unsafe { window_size(std::io::stdin().as_raw_fd(), &raw mut size) })
         .ok()
         .filter(|_| size.ws_row > 0 && size.ws_col > 0)
@@ -43,21 +43,21 @@ pub fn terminal_size() -> Option<WindowSize> {
 
 /// Which streams are connected, and how.
 pub struct Wanted {
-    /// Standard input is sent.
+    /// Forward stdin.
     pub input: bool,
-    /// The process has a terminal: keys go there as they are.
+    /// The process has a TTY, so keystrokes are forwarded raw.
     pub tty: bool,
-    /// They leave the process to itself.
+    /// The key sequence that detaches from the process.
     pub keys: Option<DetachKeys>,
-    /// Signals go to the process. Otherwise they end this command.
+    /// Forward signals to the process instead of exiting on them.
     pub signals: bool,
 }
 
-/// The terminal of this command as it was.
+/// The original terminal settings, restored on drop.
 struct Raw(Termios);
 
 impl Raw {
-    /// From here on each key is input.
+    /// Puts the terminal into raw mode.
     fn set() -> std::io::Result<Self> {
         let stdin = std::io::stdin();
         let before = termios::tcgetattr(stdin.as_fd())?;
@@ -70,27 +70,27 @@ impl Raw {
 
 impl Drop for Raw {
     fn drop(&mut self) {
-        // A terminal that is gone needs nothing.
+        // Fails only if the terminal is gone.
         let _ = termios::tcsetattr(std::io::stdin().as_fd(), SetArg::TCSANOW, &self.0);
     }
 }
 
-/// Refuses to give a process a terminal and to feed it from a file.
+/// Rejects a TTY with stdin forwarding if stdin is not a terminal.
 pub fn check_terminal(tty: bool, input: bool) -> Result<(), Failure> {
     if tty && input && !std::io::stdin().is_terminal() {
-        let failure = Failure::new(ExitCode::Usage, "standard input is no terminal, as `-t` needs it");
-        return Err(failure.with_hint("leave `-t` out: `-i` alone sends standard input"));
+        let failure = Failure::new(ExitCode::Usage, "standard input is not a terminal, which `-t` requires");
+        return Err(failure.with_hint("omit `-t`: `-i` alone forwards standard input"));
     }
     Ok(())
 }
 
-/// Ends this command as the process ended. The exit codes of processes are more than those of [`ExitCode`].
+/// Exits with the remote process's exit code, which may be outside the range of [`ExitCode`].
 pub fn exit(session: &Session, code: i32) -> ! {
     session.learn();
     std::process::exit(code)
 }
 
-/// Connects the streams until the process ends or the user leaves it: the exit code.
+/// Relays the streams until the process exits or the user detaches. Returns the exit code.
 pub async fn connect(conversation: Conversation, wanted: Wanted) -> Result<i32, Failure> {
     let Conversation { sender, mut reader } = conversation;
     let raw = if wanted.tty && wanted.input { Some(Raw::set()?) } else { None };
@@ -100,7 +100,7 @@ pub async fn connect(conversation: Conversation, wanted: Wanted) -> Result<i32, 
     }
     let signalled = follow_signals(sender.clone(), wanted.signals && !is_terminal)?;
     if wanted.input {
-        // Not a thread of the runtime, which would wait for the next key before this command ends.
+        // Use a plain thread: a runtime thread blocked on stdin would delay exit until the next keypress.
         let keys = wanted.keys.filter(|_| is_terminal);
         std::thread::Builder::new().spawn(move || send_input(&sender, keys))?;
     }
@@ -112,13 +112,13 @@ pub async fn connect(conversation: Conversation, wanted: Wanted) -> Result<i32, 
                 Ok(Some(Frame::Error(bytes))) => write(&mut error, &bytes).await?,
                 Ok(Some(Frame::End(content))) => {
                     return serde_json::from_slice::<Ended>(&content).map_err(|error| {
-                        Failure::new(ExitCode::Failed, format!("the end of the stream cannot be read: {error}"))
+                        Failure::new(ExitCode::Failed, format!("cannot parse the final frame of the stream: {error}"))
                     });
                 }
                 Ok(Some(_)) => {}
-                Ok(None) => return Err(Failure::new(ExitCode::Unreachable, "the controller ended the connection")),
+                Ok(None) => return Err(Failure::new(ExitCode::Unreachable, "the controller closed the connection")),
                 Err(error) => {
-                    let message = format!("the connection to the controller broke: {}", chain(&error));
+                    let message = format!("the connection to the controller was lost: {}", chain(&error));
                     return Err(Failure::new(ExitCode::Unreachable, message));
                 }
             }
@@ -141,13 +141,13 @@ pub async fn connect(conversation: Conversation, wanted: Wanted) -> Result<i32, 
                 None => Err(failure),
             }
         }
-        // Whoever read it has enough (`| head`).
+        // The reader closed the pipe (`| head`).
         Err(failure) if failure.message.is_empty() => Ok(128 + Signal::SIGPIPE as i32),
         Err(failure) => Err(failure),
     }
 }
 
-/// A stream of this command. Another thread waits for it.
+/// Wraps a stdio stream as an async file. Blocking I/O runs on another thread.
 fn file(stream: impl AsFd) -> std::io::Result<tokio::fs::File> {
     Ok(tokio::fs::File::from_std(stream.as_fd().try_clone_to_owned()?.into()))
 }
@@ -172,7 +172,7 @@ fn send_input(to: &Sender<Frame>, mut keys: Option<DetachKeys>) {
         };
         let frame = (!bytes.is_empty()).then(|| Frame::Input(bytes.into()));
         for frame in frame.into_iter().chain(leaves.then_some(Frame::Detach)) {
-            // The process has ended.
+            // The process has exited.
             if to.blocking_send(frame).is_err() {
                 return;
             }
@@ -194,7 +194,7 @@ fn follow_size(to: Sender<Frame>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Signals to this command: the number of one that ends it.
+/// Handles incoming signals. The receiver yields the number of a signal that should exit this command.
 fn follow_signals(to: Sender<Frame>, pass_on: bool) -> Result<tokio::sync::oneshot::Receiver<i32>, Failure> {
     let (sender, receiver) = tokio::sync::mpsc::channel(1);
     for which in PASSED_ON {
@@ -208,7 +208,7 @@ fn follow_signals(to: Sender<Frame>, pass_on: bool) -> Result<tokio::sync::onesh
         let mut last = None;
         while let Some(number) = receiver.recv().await {
             let frame = u8::try_from(number).map(Frame::Signal);
-            // Input that nobody reads may be in the way of the frame, so a second signal is for this command.
+            // Unread input can block the signal frame, so a repeated signal exits this command instead.
             let is_sent = pass_on && last != Some(number) && frame.is_ok_and(|frame| to.try_send(frame).is_ok());
             if !is_sent {
                 let _ = end.send(number);

@@ -5,7 +5,6 @@ use crate::commands::{copy, exec, logs, port_forward, run as one_off, top};
 use crate::failure::{ExitCode, Failure};
 use crate::request::Session;
 
-/// Carries one out.
 pub async fn run(session: &Session, command: TaskCommand) -> Result<ExitCode, Failure> {
     match command {
         TaskCommand::Logs(arguments) => logs::run(session, arguments).await,

@@ -1,4 +1,4 @@
-//! `stack top`: what services, tasks and nodes use now, and used in the last hour.
+//! `stack top`: current and last-hour resource usage of services, tasks and nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
@@ -16,32 +16,31 @@ use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session};
 
-/// Hosts take a sample this often.
+/// The hosts' sampling interval.
 const PERIOD: Duration = Duration::from_secs(5);
 
-/// One line.
 #[derive(Debug, Default, PartialEq, Eq, Serialize)]
 struct Row {
     name: String,
     tasks: usize,
     #[serde(flatten)]
     now: Load,
-    /// The most of the last hour, by minutes.
+    /// The peak per-minute usage in the last hour.
     hour: Load,
-    /// For a node: all its processors, in thousandths.
+    /// For a node: its total CPU in millicores.
     cpu_total_millis: Option<u64>,
-    /// For a task its limit, for a node all that it has.
+    /// A task's memory limit, or a node's total memory.
     memory_total_bytes: Option<u64>,
-    /// For a node: what everything on it uses, also what is no task, in thousandths of a processor.
+    /// For a node: CPU usage of the whole host, including non-task processes, in millicores.
     host_cpu_millis: Option<u64>,
-    /// The same in bytes of memory.
+    /// For a node: memory usage of the whole host in bytes.
     host_memory_bytes: Option<u64>,
-    /// The last hour, the newest minute last.
+    /// Per-minute usage for the last hour, oldest first.
     minutes: Vec<Load>,
 }
 
 impl Row {
-    /// Adds what a task uses. Minutes are aligned at their end.
+    /// Adds a task's usage. The per-minute series are aligned at their newest entry.
     fn add(&mut self, now: Load, minutes: &[Load]) {
         self.tasks += 1;
         self.now = self.now.plus(now);
@@ -68,7 +67,7 @@ impl Row {
     }
 }
 
-/// Pure. The lines, the busiest first. `names`: of the tasks that are shown.
+/// Pure. Builds the rows, busiest first. `names` lists the tasks to show.
 fn rows(nodes: &[NodeUsage], by: By, names: &BTreeMap<TaskId, String>) -> Vec<Row> {
     let mut rows: BTreeMap<String, Row> = BTreeMap::new();
     for node in nodes {
@@ -130,7 +129,7 @@ async fn look(client: &Client, arguments: &TopArguments) -> Result<(Vec<Row>, BT
     let names =
         known.tasks_of(meant.as_ref()).map(|task| (task.id, format!("{}/{}", task.service.stack, task_name(task))));
     let nodes: Vec<NodeUsage> = client.invoke(routes::USAGE, &[], QUICK).await?;
-    let silent = nodes.iter().filter_map(|node| Some(format!("{} is left out: {}", node.name, node.problem.as_ref()?)));
+    let silent = nodes.iter().filter_map(|node| Some(format!("{} is skipped: {}", node.name, node.problem.as_ref()?)));
     Ok((rows(&nodes, arguments.by, &names.collect()), silent.collect()))
 }
 
@@ -141,7 +140,7 @@ pub async fn top(session: &Session, arguments: TopArguments) -> Result<ExitCode,
     loop {
         let (rows, silent) = look(&client, &arguments).await?;
         if repeats {
-            // The cursor goes to the first corner, and what was there is removed.
+            // Move the cursor home and clear the screen.
             output::data("\x1b[H\x1b[2J\x1b[3J");
         }
         for note in silent.iter().filter(|note| repeats || !told.contains(*note)) {

@@ -6,10 +6,10 @@ use std::time::{Duration, Instant};
 
 use crate::output;
 
-/// The line is not written more often.
+/// Minimum interval between redraws.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Transfers that are under way, by host.
+/// Transfers in progress, by host.
 #[derive(Debug, Default)]
 pub struct Transfers(Mutex<State>);
 
@@ -31,7 +31,7 @@ impl Transfers {
         self.change(host, |transfer| *transfer = Transfer { bytes, total });
     }
 
-    /// Adds to it.
+    /// Adds bytes to a host's progress.
     pub fn add(&self, host: &str, bytes: usize, total: u64) {
         self.change(host, |transfer| {
             transfer.bytes = transfer.bytes.saturating_add(u64::try_from(bytes).unwrap_or(u64::MAX));
@@ -40,7 +40,7 @@ impl Transfers {
     }
 
     fn change(&self, host: &str, change: impl FnOnce(&mut Transfer)) {
-        // A change is one assignment, so a panic elsewhere leaves it whole.
+        // Each update is a single assignment, so a poisoned lock still holds valid state.
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         change(state.hosts.entry(host.to_owned()).or_default());
         if state.shown.is_none_or(|shown| shown.elapsed() >= PAUSE) {
@@ -50,10 +50,10 @@ impl Transfers {
     }
 }
 
-/// Pure. The slowest hosts come first: they are waited for.
+/// Pure. Lists the slowest hosts first, because they determine the total time.
 fn line(hosts: &BTreeMap<String, Transfer>) -> String {
     let mut hosts: Vec<(&String, &Transfer)> = hosts.iter().collect();
-    #[allow(clippy::cast_precision_loss, reason = "for an order")]
+    #[allow(clippy::cast_precision_loss, reason = "only used for sorting")]
     hosts.sort_by(|(_, one), (_, other)| {
         let part = |transfer: &Transfer| transfer.bytes as f64 / transfer.total.max(1) as f64;
         part(one).total_cmp(&part(other))
@@ -62,7 +62,7 @@ fn line(hosts: &BTreeMap<String, Transfer>) -> String {
         .into_iter()
         .map(|(name, transfer)| match transfer.total {
             0 => format!("{name}: {}", output::bytes(transfer.bytes)),
-            total if transfer.bytes >= total => format!("{name}: unpacks {}", output::bytes(total)),
+            total if transfer.bytes >= total => format!("{name}: unpacking {}", output::bytes(total)),
             total => format!("{name}: {} of {}", output::bytes(transfer.bytes), output::bytes(total)),
         })
         .collect();
@@ -74,9 +74,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_is_waited_for_comes_first() {
+    fn the_slowest_host_comes_first() {
         let hosts = [("a", 4096, 4096), ("b", 1024, 4096), ("c", 10, 0)];
         let hosts = hosts.map(|(name, bytes, total)| (name.to_owned(), Transfer { bytes, total }));
-        assert_eq!(line(&hosts.into()), "b: 1.0 KiB of 4.0 KiB, a: unpacks 4.0 KiB, c: 10 B");
+        assert_eq!(line(&hosts.into()), "b: 1.0 KiB of 4.0 KiB, a: unpacking 4.0 KiB, c: 10 B");
     }
 }

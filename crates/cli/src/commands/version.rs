@@ -9,12 +9,12 @@ use crate::failure::{ExitCode, Failure};
 use crate::output::{self, Format};
 use crate::request::{QUICK, Session};
 
-/// One program and its build.
+/// The build information of one binary.
 #[derive(Debug, Serialize)]
 struct Build {
     /// `client`, `controller` or `worker`.
     role: &'static str,
-    /// Of the host; the client has none.
+    /// The host's name; `None` for the client.
     node: Option<String>,
     version: String,
 }
@@ -25,7 +25,7 @@ pub async fn run(session: &Session, format: Format) -> Result<ExitCode, Failure>
         Ok(client) => client.invoke::<Vec<NodeView>>(routes::NODES, &[], QUICK).await.map_err(Failure::from),
         Err(failure) => Err(failure),
     };
-    // The client's own version is known whatever became of the cluster.
+    // Print the client's version even if the cluster is unreachable.
     let missing = match nodes {
         Ok(mut nodes) => {
             nodes.sort_by(|one, other| (one.role.as_str(), &one.name).cmp(&(other.role.as_str(), &other.name)));

@@ -64,7 +64,7 @@ pub async fn run(session: &Session, command: VolumeCommand) -> Result<ExitCode, 
         VolumeCommand::Prune { yes } => return prune(&session.client()?, yes).await,
         VolumeCommand::Forget { name } => {
             let _: Written = session.client()?.invoke(routes::FORGET_VOLUME, &[&name], QUICK).await?;
-            output::story(&format!("the data of volume {name} is given up: its tasks may start on other hosts"));
+            output::story(&format!("discarded the data of volume {name}: its tasks can now start on other hosts"));
         }
     }
     Ok(ExitCode::Done)
@@ -86,7 +86,7 @@ async fn remove(client: &Client, name: &str, node: Option<String>) -> Result<Vec
 async fn prune(client: &Client, yes: bool) -> Result<ExitCode, Failure> {
     let unused: Vec<UnusedVolumeView> = client.invoke(routes::UNUSED_VOLUMES, &[], QUICK).await?;
     if unused.is_empty() {
-        output::story("no volume is unused");
+        output::story("there are no unused volumes");
         return Ok(ExitCode::Done);
     }
     if !yes {
@@ -96,9 +96,9 @@ async fn prune(client: &Client, yes: bool) -> Result<ExitCode, Failure> {
             vec![volume.name.clone(), volume.node_name.clone(), size(volume.size_bytes), used]
         });
         output::story(&output::table(&["NAME", "NODE", "SIZE", "LAST USE"], rows));
-        let noun = if unused.len() == 1 { "volume with its data" } else { "volumes with their data" };
+        let noun = if unused.len() == 1 { "volume and its data" } else { "volumes and their data" };
         let question = format!("Remove {} {noun}? This cannot be undone.", unused.len());
-        if !prompt::is_confirmed(&question, "`stack volume prune --yes` removes them without a question")? {
+        if !prompt::is_confirmed(&question, "`stack volume prune --yes` skips the confirmation")? {
             return Err(Failure::new(ExitCode::Failed, "nothing was removed"));
         }
     }
@@ -111,7 +111,7 @@ async fn prune(client: &Client, yes: bool) -> Result<ExitCode, Failure> {
                 output::data(&format!("{}: removed {}", volume.node_name, volume.name));
             }
             Err(failure) => {
-                output::story(&format!("{}: {} stays: {}", volume.node_name, volume.name, failure.message));
+                output::story(&format!("{}: {} was not removed: {}", volume.node_name, volume.name, failure.message));
                 failed.get_or_insert(failure);
             }
         }

@@ -17,10 +17,10 @@ use crate::failure::{ExitCode, Failure, chain};
 use crate::output;
 use crate::request::QUICK;
 
-/// The state of a move is looked at this often.
+/// Poll interval for the state of a move.
 pub const LOOK: Duration = Duration::from_millis(300);
 
-/// The destination of a backup. A file gets its name when it is whole.
+/// The destination of a backup. A file is renamed into place once it is complete.
 pub enum Destination {
     Output(io::Stdout),
     /// A device or pipe.
@@ -43,7 +43,7 @@ impl Destination {
         if path == Path::new("-") {
             let output = io::stdout();
             if output.is_terminal() {
-                let failure = Failure::new(ExitCode::Usage, "a backup is not written to a terminal");
+                let failure = Failure::new(ExitCode::Usage, "refusing to write a backup to a terminal");
                 return Err(failure.with_hint("name a file, or redirect the output"));
             }
             return Ok(Self::Output(output));
@@ -53,7 +53,7 @@ impl Destination {
             return Ok(Self::Opened(opened));
         }
         let Some(name) = path.file_name() else {
-            return Err(Failure::new(ExitCode::Usage, format!("`{}` is not the name of a file", path.display())));
+            return Err(Failure::new(ExitCode::Usage, format!("`{}` is not a file name", path.display())));
         };
         let mut partial = name.to_owned();
         partial.push(format!(".{}.partial", std::process::id()));
@@ -64,7 +64,7 @@ impl Destination {
         Ok(Self::File { partial, file, path: path.to_owned() })
     }
 
-    /// On another thread: a reader that stalls must not keep this process from answering the keep-alives of its connection.
+    /// Writes on another thread, so a stalled reader cannot stop this process from answering connection keepalives.
     pub async fn write(mut self, bytes: impl AsRef<[u8]> + Send + 'static) -> io::Result<Self> {
         let write = move || {
             match &mut self {
@@ -91,7 +91,7 @@ impl Destination {
 impl Drop for Destination {
     fn drop(&mut self) {
         if let Self::File { partial, .. } = self {
-            // It is there only if the backup is not complete.
+            // The partial file exists only if the backup did not complete.
             let _ = std::fs::remove_file(partial);
         }
     }
@@ -104,12 +104,12 @@ pub async fn backup(client: &Client, name: &str, path: &Path, query: &BackupQuer
     let (transfers, mut total) = (Transfers::default(), 0_u64);
     while let Some(piece) = archive.next().await {
         let piece = piece.map_err(|error| {
-            let message = format!("the backup broke off after {}: {}", output::bytes(total), chain(&error));
+            let message = format!("the backup was interrupted after {}: {}", output::bytes(total), chain(&error));
             let hint = if query.live {
-                "the log of the volume's host has the reason"
+                "see the log of the volume's host for the reason"
             } else {
-                "a host ended. Or the containers were paused for the whole backup, and one started or nothing was written for 30 s: \
-                 `--live` does not pause them"
+                "a host went down, or the containers were paused for the whole backup and either one started or \
+                 nothing was written for 30 s: `--live` does not pause them"
             };
             Failure::new(ExitCode::Failed, message).with_hint(hint)
         })?;
@@ -122,11 +122,11 @@ pub async fn backup(client: &Client, name: &str, path: &Path, query: &BackupQuer
     Ok(ExitCode::Done)
 }
 
-/// Replaces the data of a volume by an archive.
+/// Replaces a volume's data with the contents of an archive.
 pub async fn restore(client: &Client, name: &str, path: &Path, query: &VolumeNodeQuery) -> Result<ExitCode, Failure> {
     let is_input = path == Path::new("-");
     if is_input && io::stdin().is_terminal() {
-        let failure = Failure::new(ExitCode::Usage, "an archive is not read from a terminal");
+        let failure = Failure::new(ExitCode::Usage, "refusing to read an archive from a terminal");
         return Err(failure.with_hint("name a file, or redirect the input"));
     }
     let input = || io::stdin().as_fd().try_clone_to_owned().map(File::from);
@@ -145,35 +145,37 @@ pub async fn restore(client: &Client, name: &str, path: &Path, query: &VolumeNod
 pub fn tell_restored(name: &str, restored: &RestoredVolumeView) {
     output::story(&format!("{name} is restored on {}", restored.node));
     if let Some(replaced) = &restored.replaced {
-        output::story(&format!("the replaced data stays in volume {replaced} until `stack volume prune`"));
+        output::story(&format!("the replaced data is kept in volume {replaced} until `stack volume prune`"));
     }
     for node in &restored.outdated {
-        output::story(&format!("{node} still has the former data; to remove it: stack volume rm {name} --node {node}"));
+        output::story(&format!(
+            "{node} still has the previous data; to remove it: stack volume rm {name} --node {node}"
+        ));
     }
     for service in &restored.restarted {
-        output::story(&format!("{service} starts again; `stack ps {service}` shows its state"));
+        output::story(&format!("{service} is restarting; `stack ps {service}` shows its state"));
     }
 }
 
-/// Begins the move of a volume to a host, or to the best one.
+/// Starts moving a volume to the given host, or to the best available one.
 pub async fn begin_move(client: &Client, name: &str, to: Option<String>) -> Result<Written, Failure> {
     let request = MoveVolumeRequest { to };
     Ok(client.call(routes::MOVE_VOLUME, &[name], None::<&()>, Some(&request), QUICK).await?)
 }
 
-/// Moves a volume to another host, and waits until its data counts there.
+/// Moves a volume to another host, and waits until the copy there is authoritative.
 pub async fn move_to(client: &Client, name: &str, to: Option<String>, detach: bool) -> Result<ExitCode, Failure> {
     let begun = begin_move(client, name, to).await?;
     if detach {
-        output::story(&format!("{name} moves; `stack volume inspect {name}` shows its state"));
+        output::story(&format!("moving {name}; `stack volume inspect {name}` shows its state"));
         return Ok(ExitCode::Done);
     }
-    output::story(&format!("{name} moves. The move continues if this command ends"));
+    output::story(&format!("moving {name}. The move continues if this command exits"));
     wait_for_move(client, name, begun.revision).await?;
     Ok(ExitCode::Done)
 }
 
-/// Waits for the end of a move. `revision`: its begin.
+/// Waits for a move to finish. `revision` is the revision at which it started.
 pub async fn wait_for_move(client: &Client, name: &str, revision: u64) -> Result<(), Failure> {
     loop {
         let volumes: Vec<VolumeView> = client.invoke(routes::VOLUMES, &[], QUICK).await?;

@@ -1,4 +1,4 @@
-//! `stack volume promote`, and the texts about standby copies.
+//! `stack volume promote`, and formatting of standby copy status.
 
 use stack_api::standby::{PromoteRequest, PromotedView, StandbyView};
 use stack_api::views::VolumeView;
@@ -31,14 +31,14 @@ fn loss(promoted: &PromotedView) -> String {
     let from = utc(promoted.taken_at);
     match (&promoted.former_node, promoted.down_since) {
         (Some(node), Some(down)) => format!(
-            "writes after {from} may be lost: {} until {node} was declared down, and any that it has made since",
+            "writes after {from} may be lost: {} until {node} was declared down, plus any that it accepted since",
             down.since(promoted.taken_at)
         ),
         _ => format!("writes after {from} may be lost"),
     }
 }
 
-/// Returns when the host of the copy has made it the volume.
+/// Promotes a standby copy, and returns once its host has made it the live volume.
 pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Result<ExitCode, Failure> {
     let request = PromoteRequest { node };
     let promoted: PromotedView =
@@ -55,7 +55,7 @@ pub async fn promote(client: &Client, name: &str, node: Option<String>) -> Resul
             None => break,
             Some(StandbyView { problem: Some(problem), .. }) => {
                 let failure = Failure::new(ExitCode::NotConverged, format!("{name} is not promoted yet: {problem}"));
-                return Err(failure.with_hint("the cluster tries again; `stack volume ls` shows the result"));
+                return Err(failure.with_hint("the cluster keeps retrying; `stack volume ls` shows the result"));
             }
             Some(_) => output::status(&format!("{name}: waiting for {}", promoted.node)),
         }
@@ -85,7 +85,7 @@ mod tests {
         let (former_node, down_since) = (Some("a".to_owned()), Some(Timestamp(95_000)));
         assert_eq!(
             loss(&PromotedView { volumes: Vec::new(), node, taken_at, former_node, down_since }),
-            "writes after 1970-01-01 00:01:00 UTC may be lost: 35s until a was declared down, and any that it has made since"
+            "writes after 1970-01-01 00:01:00 UTC may be lost: 35s until a was declared down, plus any that it accepted since"
         );
     }
 }

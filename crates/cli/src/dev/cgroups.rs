@@ -1,4 +1,4 @@
-//! The control groups of a host: the same path in every hierarchy, to count, freeze and kill all its processes.
+//! A host's cgroups: the same path in every hierarchy, used to count, freeze and kill all its processes.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -11,37 +11,31 @@ use nix::unistd::Pid;
 
 use super::process::Identity;
 
-/// How long processes may take to stop or to die once they are told to.
+/// Timeout for processes to freeze or exit.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// Between two looks at what the kernel does by itself.
+/// Poll interval while waiting for the kernel.
 const LOOK_AGAIN: Duration = Duration::from_millis(5);
 
-/// A cgroup that could not be used.
+/// A failed cgroup operation.
 #[derive(Debug, thiserror::Error)]
 pub enum CgroupError {
-    /// There is no hierarchy at all.
     #[error("no cgroup hierarchy is mounted on this machine")]
     NoHierarchy,
-    /// A file or directory.
     #[error("could not {what} {}", path.display())]
     File {
-        /// The subject, as the message names it.
+        /// The failed action, as a verb phrase.
         what: &'static str,
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
-    /// Processes that do not go.
-    #[error("{count} processes of {} do not {what}, for example {example}", cgroup.display())]
+    /// Processes did not exit or freeze in time.
+    #[error("{count} processes in {} did not {what}, for example {example}", cgroup.display())]
     Stubborn {
-        /// The cgroup.
         cgroup: PathBuf,
         /// `die`, `stop`.
         what: &'static str,
-        /// The number.
         count: usize,
-        /// One of their ids.
+        /// The pid of one of the processes.
         example: i32,
     },
 }
@@ -59,7 +53,7 @@ struct Hierarchy {
 #[derive(Debug, Clone)]
 pub struct Hierarchies(Vec<Hierarchy>);
 
-/// The kernel's interface for the share of CPU of a cgroup.
+/// The kernel interface for a cgroup's CPU weight.
 struct CpuWeight {
     file: &'static str,
     default: u64,
@@ -77,10 +71,10 @@ impl CpuWeight {
 }
 
 impl Hierarchies {
-    /// Those that are mounted, from `/proc/self/mounts`.
+    /// Reads the mounted hierarchies from `/proc/self/mounts`.
     ///
     /// # Errors
-    /// When there is none or they cannot be read.
+    /// Fails if there are none or the file cannot be read.
     pub fn find() -> Result<Self, CgroupError> {
         let path = PathBuf::from("/proc/self/mounts");
         let mounts = fs::read_to_string(&path).map_err(|source| CgroupError::File { what: "read", path, source })?;
@@ -92,10 +86,7 @@ impl Hierarchies {
         self.0.iter().map(move |hierarchy| (hierarchy, hierarchy.mount.join(cgroup)))
     }
 
-    /// Makes a cgroup in each hierarchy, and those above it.
-    ///
-    /// # Errors
-    /// The first that cannot be made.
+    /// Creates a cgroup and its ancestors in every hierarchy.
     pub fn make(&self, cgroup: &Path) -> Result<(), CgroupError> {
         for (hierarchy, _) in self.each(cgroup) {
             let mut path = hierarchy.mount.clone();
@@ -138,7 +129,7 @@ impl Hierarchies {
         }
     }
 
-    /// The files to write a process id to so that it is in the cgroup.
+    /// The files that a pid is written to in order to join the cgroup.
     #[must_use]
     pub fn member_files(&self, cgroup: &Path) -> Vec<PathBuf> {
         self.each(cgroup).map(|(_, path)| path.join("cgroup.procs")).collect()
@@ -150,7 +141,7 @@ impl Hierarchies {
         let mut found = BTreeSet::new();
         for (_, path) in self.each(cgroup) {
             for directory in with_below(&path) {
-                // A cgroup may go between the listing and the look into it.
+                // A cgroup can disappear between listing and reading it.
                 let listed = fs::read_to_string(directory.join("cgroup.procs")).unwrap_or_default();
                 // A process of another pid namespace is listed as 0.
                 found.extend(listed.lines().filter_map(|line| line.parse().ok()).filter(|&pid: &i32| pid > 0));
@@ -159,14 +150,14 @@ impl Hierarchies {
         found
     }
 
-    /// The hierarchy that stops processes: the freezer of v1 where there is one, or v2. Not both: processes that the one
-    /// has stopped do not come to where the other would stop them.
+    /// The hierarchy used for freezing: the v1 freezer if mounted, otherwise v2. Never both: processes frozen by one
+    /// never reach the point where the other would freeze them.
     fn freezer(&self) -> Option<&Hierarchy> {
         let is_freezer = |hierarchy: &&Hierarchy| hierarchy.options.iter().any(|option| option == "freezer");
         self.0.iter().find(is_freezer).or_else(|| self.0.iter().find(|hierarchy| hierarchy.unified))
     }
 
-    /// Whether the processes of a cgroup are stopped, or are told to be.
+    /// Whether a cgroup is frozen or freezing.
     #[must_use]
     pub fn is_frozen(&self, cgroup: &Path) -> bool {
         let Some(hierarchy) = self.freezer() else { return false };
@@ -178,11 +169,10 @@ impl Hierarchies {
         }
     }
 
-    /// Stops the processes of a cgroup where they are, or lets them go on. Returns when they have stopped. A cgroup that
-    /// does not exist has none.
+    /// Freezes or thaws a cgroup, and waits until it is frozen. A missing cgroup counts as empty.
     ///
     /// # Errors
-    /// When the kernel refuses or they do not stop.
+    /// Fails if the kernel rejects the write or the processes do not freeze.
     pub fn freeze(&self, cgroup: &Path, frozen: bool) -> Result<(), CgroupError> {
         let Some(hierarchy) = self.freezer() else { return Ok(()) };
         let directory = hierarchy.mount.join(cgroup);
@@ -215,28 +205,28 @@ impl Hierarchies {
         CgroupError::Stubborn { cgroup: cgroup.to_owned(), what, count: left.len(), example }
     }
 
-    /// Lets everything in and below a cgroup go on, also what a daemon on the host had stopped by itself: on cgroup v1 what
-    /// is stopped does not die.
+    /// Thaws a cgroup and its descendants, including those that the host's daemon froze: on cgroup v1, frozen processes
+    /// cannot be killed.
     fn thaw_below(&self, cgroup: &Path) {
         let Some(hierarchy) = self.freezer() else { return };
         let (file, value) = if hierarchy.unified { ("cgroup.freeze", "0") } else { ("freezer.state", "THAWED") };
         for directory in with_below(&hierarchy.mount.join(cgroup)) {
-            // Whether it helped is seen by who waits for the processes to be gone.
+            // If this fails, the caller notices when the processes do not exit.
             let _ = put(&directory.join(file), value);
         }
     }
 
-    /// Kills every process of a cgroup at once, as a power cut does: they are stopped first, so that none can start
-    /// another or see another go. Returns when they are gone.
+    /// Kills all processes of a cgroup at once, like a power cut. They are frozen first so that none can fork or see
+    /// another exit. Returns when they are gone.
     ///
     /// # Errors
-    /// When they do not die.
+    /// Fails if they do not exit in time.
     pub fn kill(&self, cgroup: &Path) -> Result<(), CgroupError> {
-        // A process in an uninterruptible sleep cannot be stopped, but it can be killed all the same.
+        // A process in uninterruptible sleep cannot be frozen, but it can still be killed.
         let _ = self.freeze(cgroup, true);
         for (hierarchy, path) in self.each(cgroup) {
             if hierarchy.unified {
-                // Since Linux 5.14; the loop below does without.
+                // Requires Linux 5.14; the loop below is the fallback.
                 let _ = put(&path.join("cgroup.kill"), "1");
             }
         }
@@ -245,10 +235,10 @@ impl Hierarchies {
             let found = self.processes(cgroup);
             for pid in &found {
                 killed.extend(Identity::of(*pid).ok().filter(|process| !killed.contains(process)));
-                // Stopped processes do not end by themselves, so the id is still theirs.
+                // Frozen processes cannot exit, so the pid has not been reused.
                 let _ = kill(Pid::from_raw(*pid), Signal::SIGKILL);
             }
-            // The kernel lists a process no more as soon as it begins to end.
+            // The kernel stops listing a process as soon as it starts to exit.
             killed.retain(|process| process.is_alive());
             found.is_empty() && killed.is_empty()
         };
@@ -258,16 +248,13 @@ impl Hierarchies {
         if wait_until(gone) { Ok(()) } else { Err(self.stubborn(cgroup, "die")) }
     }
 
-    /// Removes a cgroup in each hierarchy with all below it. One that is gone is no error.
-    ///
-    /// # Errors
-    /// The first that cannot be removed.
+    /// Removes a cgroup and its descendants from every hierarchy. Succeeds if it does not exist.
     pub fn remove(&self, cgroup: &Path) -> Result<(), CgroupError> {
         for (_, path) in self.each(cgroup) {
             let mut below = with_below(&path);
             below.sort_by_key(|directory| std::cmp::Reverse(directory.components().count()));
             for directory in below {
-                // The kernel needs a moment after the last process for it to count as empty.
+                // The kernel needs a moment after the last process exits to consider the cgroup empty.
                 let mut last = None;
                 let removed = wait_until(|| match fs::remove_dir(&directory) {
                     Ok(()) => true,
@@ -285,16 +272,16 @@ impl Hierarchies {
         Ok(())
     }
 
-    /// Removes a cgroup in each hierarchy where nothing is in or below it.
+    /// Removes a cgroup from every hierarchy where it has no processes or children.
     pub fn remove_if_empty(&self, cgroup: &Path) {
         for (_, path) in self.each(cgroup) {
-            // Another cluster's cgroup in it is the expected reason not to.
+            // Expected to fail while it contains another cluster's cgroup.
             let _ = fs::remove_dir(path);
         }
     }
 }
 
-/// Looks again and again until something holds, or time is up.
+/// Polls until the condition holds or the timeout expires.
 pub fn wait_until(mut holds: impl FnMut() -> bool) -> bool {
     let deadline = Instant::now() + PATIENCE;
     loop {
@@ -308,8 +295,7 @@ pub fn wait_until(mut holds: impl FnMut() -> bool) -> bool {
     }
 }
 
-/// Writes to a file of the kernel's; one that does not exist is not made, which a cgroup file system would refuse with
-/// another error than that it does not exist.
+/// Writes to a cgroup file without `O_CREAT`, so a missing file yields `NotFound` rather than another error.
 fn put(path: &Path, value: &str) -> io::Result<()> {
     fs::OpenOptions::new().write(true).open(path)?.write_all(value.as_bytes())
 }
@@ -329,7 +315,7 @@ fn hierarchies(mounts: &str) -> Vec<Hierarchy> {
             unified,
             options: options.split(',').map(str::to_owned).collect(),
         };
-        // The same hierarchy may be mounted twice; one place is enough.
+        // A hierarchy can be mounted twice; one mount is enough.
         if !found.iter().any(|other| other.unified == unified && other.options == hierarchy.options) {
             found.push(hierarchy);
         }
@@ -337,7 +323,7 @@ fn hierarchies(mounts: &str) -> Vec<Hierarchy> {
     found
 }
 
-/// A directory and all below it.
+/// A directory and all its descendants.
 fn with_below(top: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![top.to_owned()];
@@ -354,16 +340,16 @@ fn with_below(top: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// On cgroup v2, what is above hands its controllers down, or limits could not be set below.
+/// On cgroup v2, enables controllers for the children of `above`, so that limits can be set on them.
 fn hand_down_controllers(above: &Path) {
     let available = fs::read_to_string(above.join("cgroup.controllers")).unwrap_or_default();
     for controller in available.split_whitespace() {
-        // Some cannot be handed down, e.g. while real-time processes run; containers then go without that limit.
+        // Some cannot be enabled, e.g. while real-time processes run; containers then lack that limit.
         let _ = put(&above.join("cgroup.subtree_control"), &format!("+{controller}"));
     }
 }
 
-/// On cgroup v1 a new cpuset has no processor and no memory, and takes no process before it has.
+/// On cgroup v1, a new cpuset has no CPUs or memory nodes and accepts no processes until they are set.
 fn inherit_processors(above: &Path, path: &Path) -> Result<(), CgroupError> {
     for file in ["cpuset.cpus", "cpuset.mems"] {
         let failed = |what, path: PathBuf| move |source| CgroupError::File { what, path, source };

@@ -16,113 +16,66 @@ use super::supervisor::Launcher;
 use super::wiring::{self, WiringError};
 use super::{ClusterSetup, SetupError};
 
-/// Locked while a subnet is chosen and while this machine's forwarding is set, by one cluster at a time. It is a directory
-/// that every machine has, so that no file of ours stays behind.
+/// Locked while choosing a subnet and changing IP forwarding, to serialize clusters. Using a directory that always
+/// exists avoids leaving a lock file behind.
 const MACHINE_LOCK: &str = "/run";
-/// Where clusters are kept unless another place is named.
+/// The default parent directory of clusters.
 pub const CLUSTERS: &str = "/var/lib/stack-dev";
-/// Between two looks whether a daemon is ready.
+/// Poll interval while waiting for a daemon to become ready.
 const LOOK_AGAIN: Duration = Duration::from_millis(20);
 
-/// Why a cluster could not be made, found or removed.
+/// An error creating, finding or removing a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ClusterError {
-    /// A wish that cannot be fulfilled.
+    /// Invalid cluster options.
     #[error(transparent)]
     Wish(#[from] WishError),
-    /// It is there.
-    #[error("the cluster `{name}` exists in {}; `stack dev down` removes it", directory.display())]
-    Exists {
-        /// Its name.
-        name: String,
-        /// Its directory.
-        directory: PathBuf,
-    },
-    /// The directory holds something else.
+    #[error("the cluster `{name}` already exists in {}; `stack dev down` removes it", directory.display())]
+    Exists { name: String, directory: PathBuf },
+    /// The directory contains unrelated files.
     #[error("{} is not empty and holds no cluster; choose another directory with --state-dir", directory.display())]
-    Foreign {
-        /// The directory.
-        directory: PathBuf,
-    },
-    /// It is not there.
-    #[error("there is no cluster in {}; `stack dev up` makes one", directory.display())]
-    Missing {
-        /// Its directory.
-        directory: PathBuf,
-    },
-    /// No such host.
+    Foreign { directory: PathBuf },
+    #[error("there is no cluster in {}; `stack dev up` creates one", directory.display())]
+    Missing { directory: PathBuf },
     #[error("the cluster `{cluster}` has no host `{host}`; it has {known}")]
     NoHost {
-        /// The cluster.
         cluster: String,
-        /// The host.
         host: String,
-        /// What there is.
+        /// The names of the existing hosts.
         known: String,
     },
-    /// Only root makes namespaces, links and cgroups.
-    #[error("`stack dev` makes network namespaces and cgroups, for which it must be root; use sudo")]
+    /// Creating namespaces, links and cgroups requires root.
+    #[error("`stack dev` needs root to create network namespaces and cgroups; use sudo")]
     NotRoot,
-    /// No free addresses.
     #[error("every subnet of 10.64.0.0/10 overlaps a route of this machine")]
     NoSubnet,
-    /// A file or directory.
     #[error("could not {what} {}", path.display())]
     File {
-        /// The subject, as the message names it.
+        /// The failed action, as a verb phrase.
         what: &'static str,
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
-    /// The record cannot be understood.
-    #[error("could not understand {}", path.display())]
-    Record {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: serde_json::Error,
-    },
-    /// A daemon ended before it was ready.
-    #[error("stackd of {host} ended before it was ready; the last lines it wrote:\n{tail}")]
-    DaemonEnded {
-        /// The host.
-        host: String,
-        /// The end of its log.
-        tail: String,
-    },
-    /// A daemon takes too long.
-    #[error("stackd of {host} is not ready after {seconds} s; the last lines it wrote:\n{tail}")]
-    DaemonSlow {
-        /// The host.
-        host: String,
-        /// How long was waited.
-        seconds: u64,
-        /// The end of its log.
-        tail: String,
-    },
-    /// The hosts run but are no cluster.
-    #[error("the hosts run, but they could not be made a cluster")]
-    Setup {
-        /// The cause.
-        source: SetupError,
-    },
-    /// A host.
+    /// The cluster record is invalid.
+    #[error("could not parse {}", path.display())]
+    Record { path: PathBuf, source: serde_json::Error },
+    #[error("stackd on {host} exited before it was ready; its last log lines:\n{tail}")]
+    DaemonEnded { host: String, tail: String },
+    #[error("stackd on {host} is not ready after {seconds} s; its last log lines:\n{tail}")]
+    DaemonSlow { host: String, seconds: u64, tail: String },
+    #[error("the hosts are running, but could not form a cluster")]
+    Setup { source: SetupError },
     #[error(transparent)]
     Host(#[from] HostError),
-    /// Cgroups.
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
-    /// Links.
     #[error(transparent)]
     Wiring(#[from] WiringError),
-    /// Several things of a tear-down.
-    #[error("the cluster `{name}` could not be removed whole; run it again when the cause is gone:\n{failures}")]
+    /// One or more teardown steps failed.
+    #[error("the cluster `{name}` could not be fully removed; fix the cause and run the command again:\n{failures}")]
     Remains {
-        /// The cluster.
         name: String,
-        /// A line for each failure.
+        /// One line per failure.
         failures: String,
     },
 }
@@ -132,7 +85,7 @@ fn failed(what: &'static str, path: &Path) -> impl FnOnce(io::Error) -> ClusterE
     move |source| ClusterError::File { what, path, source }
 }
 
-/// A cluster's directory, where its record is, and the lock that one command at a time has.
+/// A cluster's directory, which holds its record, locked so that only one command uses it at a time.
 #[derive(Debug)]
 pub struct ClusterDirectory {
     directory: PathBuf,
@@ -149,10 +102,7 @@ fn record_path(directory: &Path) -> PathBuf {
 }
 
 impl ClusterDirectory {
-    /// The place of a cluster that exists.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// Locks the directory of an existing cluster.
     pub fn existing(directory: &Path) -> Result<Self, ClusterError> {
         if !record_path(directory).exists() {
             return Err(ClusterError::Missing { directory: directory.to_owned() });
@@ -160,10 +110,10 @@ impl ClusterDirectory {
         Ok(Self { directory: directory.to_owned(), _lock: lock(directory)? })
     }
 
-    /// A new place, for a cluster that does not exist.
+    /// Creates and locks the directory for a new cluster.
     ///
     /// # Errors
-    /// When there is one, or something else.
+    /// Fails if it already contains a cluster or other files.
     pub fn new(wishes: &Wishes) -> Result<Self, ClusterError> {
         let directory = &wishes.directory;
         DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(failed("make", directory))?;
@@ -178,10 +128,7 @@ impl ClusterDirectory {
         Ok(place)
     }
 
-    /// Reads the record.
-    ///
-    /// # Errors
-    /// When it cannot be read or understood.
+    /// Reads the cluster record.
     pub fn load(&self) -> Result<Cluster, ClusterError> {
         load(&self.directory)
     }
@@ -193,10 +140,7 @@ impl ClusterDirectory {
     }
 }
 
-/// Reads the record of a cluster that others may be changing.
-///
-/// # Errors
-/// When there is none, or it cannot be read or understood.
+/// Reads a cluster record without the lock, so other commands may be changing it.
 pub fn load(directory: &Path) -> Result<Cluster, ClusterError> {
     let path = record_path(directory);
     let text = match fs::read(&path) {
@@ -208,10 +152,7 @@ pub fn load(directory: &Path) -> Result<Cluster, ClusterError> {
     serde_json::from_slice(&text).map_err(|source| ClusterError::Record { path, source })
 }
 
-/// The host of a name, or an error that names those there are.
-///
-/// # Errors
-/// When there is none.
+/// Finds a host by name. The error lists the existing hosts.
 pub fn find_host<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Host, ClusterError> {
     cluster.host(name).ok_or_else(|| ClusterError::NoHost {
         cluster: cluster.name.clone(),
@@ -220,10 +161,7 @@ pub fn find_host<'a>(cluster: &'a Cluster, name: &str) -> Result<&'a Host, Clust
     })
 }
 
-/// Makes a cluster, or leaves nothing of it.
-///
-/// # Errors
-/// Why it could not be made.
+/// Creates a cluster. Cleans up completely on failure.
 pub async fn up<S: ClusterSetup>(
     wishes: &Wishes,
     launcher: &Launcher,
@@ -233,7 +171,7 @@ pub async fn up<S: ClusterSetup>(
     if !nix::unistd::geteuid().is_root() {
         return Err(ClusterError::NotRoot);
     }
-    // Refused before anything is made.
+    // Validate the options before creating anything.
     decide(wishes, std::net::Ipv4Addr::new(10, 64, 0, 0))?;
     let hierarchies = Hierarchies::find()?;
     let place = ClusterDirectory::new(wishes)?;
@@ -245,7 +183,7 @@ pub async fn up<S: ClusterSetup>(
                     tracing::warn!("{error}");
                 }
             }
-            // Nothing was decided, so there is nothing but the directory.
+            // No record was written, so only the directory exists.
             Err(_) => remove_directory(&wishes.directory).unwrap_or_else(|error| tracing::warn!("{error}")),
         }
     }
@@ -267,7 +205,7 @@ async fn make<S: ClusterSetup>(
         let mut cluster = decide(wishes, subnet)?;
         cluster.forwarding_was_off = cluster.table.is_some() && !wiring::forwards()?;
         place.save(&cluster)?;
-        // Under the lock: the removal of another cluster would remove the common parent while it is empty.
+        // Hold the lock: removing another cluster would delete the shared parent cgroup while it is empty.
         hierarchies.make(&cluster.cgroup())?;
         hierarchies.set_cpu_weight(&cluster.cgroup(), wishes.nodes.into());
         hierarchies.sum_cpu_weights(Path::new(CGROUP));
@@ -290,10 +228,10 @@ async fn make<S: ClusterSetup>(
     Ok(cluster)
 }
 
-/// Waits until a host's daemon answers.
+/// Waits until a host's daemon responds.
 ///
 /// # Errors
-/// When it ends or takes too long.
+/// Fails if it exits or times out.
 pub async fn wait_ready<S: ClusterSetup>(host: &Host, patience: Duration, setup: &S) -> Result<(), ClusterError> {
     let deadline = tokio::time::Instant::now() + patience;
     let tail = || host::tail(&host.log_directory().join("stackd.log"));
@@ -312,10 +250,10 @@ pub async fn wait_ready<S: ClusterSetup>(host: &Host, patience: Duration, setup:
     }
 }
 
-/// Removes every trace of a cluster. One that does not exist is no error.
+/// Removes a cluster completely. Succeeds if it does not exist.
 ///
 /// # Errors
-/// Everything that could not be removed; the rest was.
+/// Lists everything that could not be removed; the rest is removed anyway.
 pub async fn down<S: ClusterSetup>(directory: &Path, setup: &S) -> Result<bool, ClusterError> {
     if !nix::unistd::geteuid().is_root() {
         return Err(ClusterError::NotRoot);
@@ -323,7 +261,7 @@ pub async fn down<S: ClusterSetup>(directory: &Path, setup: &S) -> Result<bool, 
     let place = match ClusterDirectory::existing(directory) {
         Ok(place) => place,
         Err(ClusterError::Missing { .. }) => {
-            // An `up` that was killed before it had decided leaves an empty directory or a torn record.
+            // An `up` that was killed before saving its record leaves an empty directory or a partial record.
             let entries: Vec<PathBuf> =
                 fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect();
             if entries.iter().all(|path| path.extension().is_some_and(|end| end == "new")) {
@@ -349,7 +287,7 @@ async fn remove<S: ClusterSetup>(cluster: &Cluster, hierarchies: &Hierarchies, s
     failures.extend(remove_cgroup(cluster, hierarchies).err());
     failures.extend(setup.forget(cluster).await.err().map(|source| ClusterError::Setup { source }));
     failures.extend(unmount_below(&cluster.directory).err());
-    // The record goes last, and only when nothing else is left that it could tell of.
+    // Remove the record last, and only if everything that it describes is gone.
     if failures.is_empty() {
         failures.extend(remove_directory(&cluster.directory).err());
     }
@@ -389,7 +327,8 @@ pub fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// What hosts mount is in their own namespaces; what a person mounted for a look would be removed with the directory.
+/// Unmounts everything below a directory. Hosts mount in their own namespaces, but the contents of a manual mount would
+/// be deleted with the directory.
 fn unmount_below(directory: &Path) -> Result<(), ClusterError> {
     let path = Path::new("/proc/self/mountinfo");
     let text = fs::read_to_string(path).map_err(failed("read", path))?;
@@ -424,7 +363,7 @@ fn remove_directory(directory: &Path) -> Result<(), ClusterError> {
     }
     fs::remove_dir_all(directory).map_err(failed("remove", directory))?;
     if directory.parent() == Some(Path::new(CLUSTERS)) {
-        // It is not empty while there are other clusters.
+        // Fails while other clusters exist.
         let _ = fs::remove_dir(CLUSTERS);
     }
     Ok(())

@@ -6,7 +6,7 @@ use stack_netlink::nftables::{Action, Condition, Family, FoundChain, Nftables, R
 use super::plan::Cluster;
 use super::wiring::{WiringError, failed};
 
-/// Where iptables keeps the rules for packets that are passed on, when it works through nftables.
+/// The table with iptables' forwarding rules under the nftables backend.
 const TABLE: &str = "filter";
 const CHAIN: &str = "FORWARD";
 
@@ -14,14 +14,11 @@ fn connect() -> Result<Nftables, WiringError> {
     Nftables::open().map_err(failed(|| "open an nftables socket".to_owned()))
 }
 
-/// Lets a cluster's bridge through iptables' chain where that drops by its policy, at its end, after every rule that
-/// somebody put there on purpose. Tells of other chains that drop.
-///
-/// # Errors
-/// What the kernel refused.
+/// If iptables' FORWARD chain has a drop policy, appends rules that accept the cluster's bridge, after any existing
+/// rules. Returns warnings about other chains that drop.
 pub fn open(cluster: &Cluster) -> Result<Vec<String>, WiringError> {
     let connection = connect()?;
-    let chains = connection.chains().map_err(failed(|| "list the chains of nftables".to_owned()))?;
+    let chains = connection.chains().map_err(failed(|| "list the nftables chains".to_owned()))?;
     let mut warnings = Vec::new();
     for chain in chains.iter().filter(|chain| chain.drops_forwarded && chain.family != Family::Ip6) {
         if chain.family == Family::Ip && chain.table == TABLE && chain.name == CHAIN {
@@ -30,11 +27,11 @@ pub fn open(cluster: &Cluster) -> Result<Vec<String>, WiringError> {
             let rules = [accept(Condition::Input(bridge())), accept(Condition::Output(bridge()))];
             connection
                 .amend(chain, &[], &rules)
-                .map_err(failed(|| format!("let the hosts through `ip {TABLE} {CHAIN}`")))?;
+                .map_err(failed(|| format!("allow the hosts' traffic in `ip {TABLE} {CHAIN}`")))?;
         } else {
             warnings.push(format!(
-                "the nftables chain `{} {} {}` drops packets that this machine passes on; the hosts reach nothing unless it \
-                 accepts those from and to the interface {}",
+                "the nftables chain `{} {} {}` drops forwarded packets; the hosts have no connectivity unless it \
+                 accepts packets from and to the interface {}",
                 chain.family, chain.table, chain.name, cluster.bridge
             ));
         }
@@ -42,18 +39,15 @@ pub fn open(cluster: &Cluster) -> Result<Vec<String>, WiringError> {
     Ok(warnings)
 }
 
-/// The comment on our rules in the chain of others.
+/// The comment that identifies our rules in a chain that we do not own.
 fn mark(cluster: &Cluster) -> String {
     format!("stack dev: {}", cluster.bridge)
 }
 
-/// Takes the rules of [`open`] out again. That there are none is no error.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes the rules added by [`open`]. Succeeds if there are none.
 pub fn close(cluster: &Cluster) -> Result<(), WiringError> {
     let connection = connect()?;
-    let what = || format!("take the rules of `stack dev` out of `ip {TABLE} {CHAIN}`");
+    let what = || format!("remove the rules of `stack dev` from `ip {TABLE} {CHAIN}`");
     let mark = mark(cluster);
     let rules = connection.rules(Family::Ip, TABLE).map_err(failed(what))?;
     let ours = rules.iter().filter(|rule| rule.chain == CHAIN && rule.comment == mark).map(|rule| rule.handle);

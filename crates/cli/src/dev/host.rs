@@ -16,22 +16,20 @@ use super::process::Identity;
 use super::supervisor::{self, Launcher, SupervisorError};
 use super::wiring::{self, WiringError};
 
-/// What a host does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum HostState {
-    /// It runs and is linked to the others.
+    /// Running and connected to the other hosts.
     Running,
-    /// Its processes are stopped where they are.
+    /// Its processes are frozen.
     Paused,
-    /// It runs and is cut off from the others.
+    /// Running but disconnected from the other hosts.
     Partitioned,
-    /// It has no process.
+    /// Powered off: it has no processes.
     Dead,
 }
 
 impl HostState {
-    /// As people read it.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -43,65 +41,39 @@ impl HostState {
     }
 }
 
-/// Why something could not be done to a host.
+/// A failed operation on a host.
 #[derive(Debug, thiserror::Error)]
 pub enum HostError {
-    /// A file or directory of it.
     #[error("could not {what} {}", path.display())]
     File {
-        /// The subject, as the message names it.
+        /// The failed action, as a verb phrase.
         what: &'static str,
-        /// Its path.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
-    /// It has no process.
-    #[error("{host} is dead; `stack dev restart {host}` switches it on")]
-    Dead {
-        /// The host.
-        host: String,
-    },
-    /// Its supervisor ended or does not answer.
-    #[error("{host} does not start; the end of {}:\n{tail}", log.display())]
+    #[error("{host} is dead; `stack dev restart {host}` powers it on")]
+    Dead { host: String },
+    /// The host's supervisor exited or is not responding.
+    #[error("{host} failed to start; the end of {}:\n{tail}", log.display())]
     Silent {
-        /// The host.
         host: String,
-        /// Where its supervisor writes.
+        /// The supervisor's log file.
         log: PathBuf,
-        /// The last lines of it.
         tail: String,
     },
-    /// Its daemon does not end.
-    #[error("stackd of {host} (process {pid}) does not end")]
-    DaemonStays {
-        /// The host.
-        host: String,
-        /// The process.
-        pid: i32,
-    },
-    /// A signal.
+    #[error("stackd on {host} (process {pid}) did not exit")]
+    DaemonStays { host: String, pid: i32 },
     #[error("could not signal process {pid} of {host}")]
-    Signal {
-        /// The host.
-        host: String,
-        /// The process.
-        pid: i32,
-        /// The cause.
-        source: Errno,
-    },
-    /// Its cgroups.
+    Signal { host: String, pid: i32, source: Errno },
     #[error(transparent)]
     Cgroup(#[from] CgroupError),
-    /// Its links.
     #[error(transparent)]
     Wiring(#[from] WiringError),
-    /// Its supervisor.
     #[error(transparent)]
     Supervisor(#[from] SupervisorError),
 }
 
-/// The last lines of a log, for people to see why something ended.
+/// The last lines of a log, for error messages.
 #[must_use]
 pub fn tail(log: &Path) -> String {
     let text = fs::read(log).unwrap_or_default();
@@ -111,10 +83,10 @@ pub fn tail(log: &Path) -> String {
     if kept.is_empty() { "(nothing)".to_owned() } else { kept.join("\n") }
 }
 
-/// Switches a host on: its directories, cgroups, namespaces, supervisor, link and daemon. Its state is what it was.
+/// Powers a host on: sets up its directories, cgroups, namespaces, supervisor, link and daemon. Existing state is kept.
 ///
 /// # Errors
-/// What could not be done; [`power_off`] removes what was.
+/// After a failure, [`power_off`] cleans up the partial setup.
 pub async fn boot(
     hierarchies: &Hierarchies,
     launcher: &Launcher,
@@ -147,7 +119,7 @@ pub async fn boot(
     Ok(supervisor::start_daemon(host)?)
 }
 
-/// The run directory of a real host is in memory; here it is cleared.
+/// On a real host the run directory is a tmpfs; emulate that by clearing it.
 fn clear_run_directory(host: &Host) -> Result<(), HostError> {
     let path = host.run_directory();
     match fs::remove_dir_all(&path) {
@@ -156,10 +128,10 @@ fn clear_run_directory(host: &Host) -> Result<(), HostError> {
     }
 }
 
-/// Cuts a host's power: every process is gone at once, and with them its mounts and namespaces. Its state stays.
+/// Powers a host off: kills all processes at once, which also removes its mounts and namespaces. Its state is kept.
 ///
 /// # Errors
-/// The first thing that could not be done; calling it again goes on.
+/// Stops at the first failure; calling it again resumes.
 pub async fn power_off(hierarchies: &Hierarchies, host: &Host) -> Result<(), HostError> {
     hierarchies.kill(&host.cgroup)?;
     wiring::remove_link(&host.link)?;
@@ -167,10 +139,7 @@ pub async fn power_off(hierarchies: &Hierarchies, host: &Host) -> Result<(), Hos
     clear_run_directory(host)
 }
 
-/// What a host does now.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// The current state of a host.
 pub async fn state(hierarchies: &Hierarchies, host: &Host) -> Result<HostState, HostError> {
     Ok(if hierarchies.processes(&host.cgroup).is_empty() {
         HostState::Dead
@@ -183,16 +152,13 @@ pub async fn state(hierarchies: &Hierarchies, host: &Host) -> Result<HostState, 
     })
 }
 
-/// The process of a host's daemon, if it lives.
+/// The host's daemon process, if it is running.
 #[must_use]
 pub fn daemon(host: &Host) -> Option<Identity> {
     Identity::read(&supervisor::daemon_file(host))
 }
 
-/// Ends a host's daemon and nothing else: at once, or as an upgrade does. One that does not run is no error.
-///
-/// # Errors
-/// When it does not end.
+/// Stops only a host's daemon, either immediately or gracefully as in an upgrade. Succeeds if it is not running.
 pub fn end_daemon(host: &Host, at_once: bool) -> Result<(), HostError> {
     let Some(identity) = daemon(host) else { return Ok(()) };
     let signal = if at_once { Signal::SIGKILL } else { Signal::SIGTERM };
@@ -200,7 +166,7 @@ pub fn end_daemon(host: &Host, at_once: bool) -> Result<(), HostError> {
         Ok(()) | Err(Errno::ESRCH) => {}
         Err(source) => return Err(HostError::Signal { host: host.name.clone(), pid: identity.pid, source }),
     }
-    // Its supervisor removes the file when it has reaped it; then the next may start.
+    // The supervisor removes the file after reaping the daemon; only then can the next one start.
     let file = supervisor::daemon_file(host);
     if wait_until(|| !identity.is_alive() && !file.exists()) {
         Ok(())
@@ -209,10 +175,7 @@ pub fn end_daemon(host: &Host, at_once: bool) -> Result<(), HostError> {
     }
 }
 
-/// Refuses what makes no sense for a host without processes.
-///
-/// # Errors
-/// When it is dead.
+/// Fails if the host is powered off.
 pub fn must_live(hierarchies: &Hierarchies, host: &Host) -> Result<(), HostError> {
     if hierarchies.processes(&host.cgroup).is_empty() {
         Err(HostError::Dead { host: host.name.clone() })

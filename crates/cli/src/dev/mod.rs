@@ -1,8 +1,8 @@
-//! `stack dev`: a cluster on one machine. Each host is a supervisor process with its own network, mount and UTS namespaces,
-//! control group and directory, and runs the real `stackd`.
+//! `stack dev`: a cluster on one machine. Each host is a supervisor process with its own network, mount and UTS
+//! namespaces, cgroup and directory, and runs the real `stackd`.
 //!
-//! `plan` assigns names and addresses (pure), `cluster` creates and removes the whole, `host` a single host. `supervisor` is the
-//! first process of a host. `cgroups`, `wiring`, `firewall` and `process` use the kernel.
+//! `plan` assigns names and addresses (pure). `cluster` creates and removes a cluster, `host` a single host.
+//! `supervisor` is a host's init process. `cgroups`, `wiring`, `firewall` and `process` talk to the kernel.
 
 mod cgroups;
 mod cluster;
@@ -32,18 +32,18 @@ pub use supervisor::{Launcher, SupervisorError};
 use cgroups::Hierarchies;
 use cluster::ClusterDirectory;
 
-/// What went wrong in making the hosts a cluster, told by whoever does it.
+/// An error from a [`ClusterSetup`] implementation.
 pub type SetupError = Box<dyn std::error::Error + Send + Sync>;
 
-/// How hosts that run become a cluster: the rest of the CLI does that through the daemons' sockets.
+/// Forms a cluster from running hosts. The rest of the CLI implements this through the daemons' sockets.
 pub trait ClusterSetup {
-    /// Whether a host's daemon answers.
+    /// Whether a host's daemon responds.
     fn is_ready(&self, host: &Host) -> impl Future<Output = bool>;
 
-    /// Makes a cluster of the hosts, whose daemons all answer, and a context of the CLI for it.
+    /// Joins the ready hosts into a cluster and creates a CLI context for it.
     fn form(&self, cluster: &Cluster) -> impl Future<Output = Result<(), SetupError>>;
 
-    /// Removes the context. There may be none.
+    /// Removes the context if it exists.
     fn forget(&self, cluster: &Cluster) -> impl Future<Output = Result<(), SetupError>>;
 
     /// The ports of the tasks that run on the hosts.
@@ -53,16 +53,15 @@ pub trait ClusterSetup {
 /// A published port of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TaskPort {
-    /// The host that it is on, by name.
+    /// The name of the task's host.
     #[serde(skip)]
     pub node: String,
-    /// The task's id.
     pub task: String,
     /// `stack/service`.
     pub service: String,
-    /// On the host.
+    /// The host port.
     pub published: u16,
-    /// In the container.
+    /// The container port.
     pub target: u16,
     /// `tcp`, `udp`, `sctp`.
     pub protocol: String,
@@ -73,21 +72,20 @@ pub struct TaskPort {
 pub struct ListedHost {
     /// `node1`, …
     pub name: String,
-    /// Where its published ports answer.
+    /// The address that serves its published ports.
     pub address: Ipv4Addr,
     /// For `DOCKER_HOST`.
     pub docker_host: String,
     /// The daemon's own API.
     pub stackd_socket: PathBuf,
-    /// What the host does.
     pub state: HostState,
-    /// The daemon's process, as this machine numbers it.
+    /// The daemon's pid in this machine's pid namespace.
     pub pid: Option<i32>,
-    /// What its tasks publish.
+    /// The ports that its tasks publish.
     pub ports: Vec<TaskPort>,
 }
 
-/// Which cluster is meant.
+/// Selects a cluster.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Which {
     /// Name of the cluster
@@ -104,13 +102,13 @@ impl Which {
     }
 }
 
-/// How a listing is written.
+/// Output format of a listing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
 pub enum Format {
-    /// For people.
+    /// Human-readable table.
     #[default]
     Table,
-    /// For programs.
+    /// Machine-readable JSON.
     Json,
 }
 
@@ -137,7 +135,7 @@ pub enum DevCommand {
         /// Restrict the hosts to each other and this machine
         #[arg(long)]
         isolated: bool,
-        /// Daemon program [default: stackd beside this program]
+        /// Daemon binary [default: stackd next to this binary]
         #[arg(long, value_name = "PATH")]
         stackd: Option<PathBuf>,
         /// Timeout for the daemons in seconds
@@ -161,7 +159,7 @@ pub enum DevCommand {
     },
     /// Power off a host, or kill only its stackd
     Kill {
-        /// The address or path that was used.
+        /// The host.
         #[command(flatten)]
         target: Target,
         /// Kill only stackd
@@ -170,38 +168,38 @@ pub enum DevCommand {
     },
     /// Freeze all processes of a host
     Pause {
-        /// The address or path that was used.
+        /// The host.
         #[command(flatten)]
         target: Target,
     },
     /// Resume a paused host
     Resume {
-        /// The address or path that was used.
+        /// The host.
         #[command(flatten)]
         target: Target,
     },
     /// Disconnect a host from the others
     Partition {
-        /// The address or path that was used.
+        /// The host.
         #[command(flatten)]
         target: Target,
     },
     /// Reconnect a host
     Heal {
-        /// The address or path that was used.
+        /// The host.
         #[command(flatten)]
         target: Target,
     },
     /// Power-cycle a host, or restart only its stackd
     Restart {
-        /// The address or path that was used.
+        /// The host.
         #[command(flatten)]
         target: Target,
         /// Restart only stackd
         #[arg(long)]
         daemon: bool,
     },
-    /// The first process of a host
+    /// Run as the init process of a host
     #[command(hide = true)]
     Host {
         /// The cluster's directory
@@ -211,7 +209,7 @@ pub enum DevCommand {
     },
 }
 
-/// Which host is meant.
+/// Selects a host.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Target {
     /// The cluster.
@@ -224,35 +222,23 @@ pub struct Target {
 /// Why a command of `stack dev` failed.
 #[derive(Debug, thiserror::Error)]
 pub enum DevError {
-    /// A program that is run on the hosts.
-    #[error("there is no {program} at {}; build it, or name it with --stackd", path.display())]
+    /// A binary that the hosts need is missing.
+    #[error("there is no {program} at {}; build it, or pass its path with --stackd", path.display())]
     NoProgram {
         /// `stackd`, `stack-shim`.
         program: &'static str,
-        /// Its path.
         path: PathBuf,
     },
-    /// This program cannot be found.
-    #[error("could not find out where this program is")]
-    OwnProgram {
-        /// The cause.
-        source: io::Error,
-    },
-    /// The cluster.
+    #[error("could not determine the path of this binary")]
+    OwnProgram { source: io::Error },
     #[error(transparent)]
     Cluster(#[from] ClusterError),
-    /// A host.
     #[error(transparent)]
     Host(#[from] HostError),
-    /// Its supervisor.
     #[error(transparent)]
     Supervisor(#[from] SupervisorError),
-    /// The answer could not be written.
-    #[error("could not write the answer")]
-    Write {
-        /// The cause.
-        source: io::Error,
-    },
+    #[error("could not write the output")]
+    Write { source: io::Error },
 }
 
 impl From<cgroups::CgroupError> for DevError {
@@ -267,20 +253,14 @@ impl From<wiring::WiringError> for DevError {
     }
 }
 
-/// Runs a command: the answer goes to standard output, the story to standard error.
-///
-/// # Errors
-/// Why it failed.
+/// Runs a command. Results go to stdout, progress to stderr.
 pub async fn run<S: ClusterSetup>(command: DevCommand, setup: &S) -> Result<ExitCode, DevError> {
     let program = std::env::current_exe().map_err(|source| DevError::OwnProgram { source })?;
     let launcher = Launcher { program, arguments: vec!["dev".to_owned(), "host".to_owned()] };
     run_with(command, &launcher, setup).await
 }
 
-/// The same, with another program as the first process of each host.
-///
-/// # Errors
-/// Why it failed.
+/// Like [`run`], with another binary as the init process of each host.
 pub async fn run_with<S: ClusterSetup>(
     command: DevCommand,
     launcher: &Launcher,
@@ -385,16 +365,13 @@ fn freeze(target: &Target, frozen: bool) -> Result<(), DevError> {
     Ok(hierarchies.freeze(&host.cgroup, frozen)?)
 }
 
-/// The hosts of a cluster as they are now.
-///
-/// # Errors
-/// When the kernel cannot be asked. That the cluster cannot tell its ports is a warning.
+/// The current state of a cluster's hosts. Failing to fetch the ports is only a warning.
 pub async fn list<S: ClusterSetup>(cluster: &Cluster, setup: &S) -> Result<Vec<ListedHost>, DevError> {
     let hierarchies = Hierarchies::find()?;
     let ports = match setup.ports(cluster).await {
         Ok(ports) => ports,
         Err(error) => {
-            tracing::warn!("the cluster does not tell its ports: {error}");
+            tracing::warn!("could not fetch the cluster's ports: {error}");
             Vec::new()
         }
     };
@@ -432,7 +409,7 @@ fn table(listed: &[ListedHost]) -> String {
 
 fn say(text: &str, to: &mut impl Write) -> Result<(), DevError> {
     match to.write_all(text.as_bytes()).and_then(|()| to.flush()) {
-        // A reader that has gone away (`| head`) is no failure of ours.
+        // Ignore a closed pipe (`| head`).
         Err(source) if source.kind() != io::ErrorKind::BrokenPipe => Err(DevError::Write { source }),
         _ => Ok(()),
     }

@@ -5,54 +5,53 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// The most hosts: one machine bears no more, and the subnet has 254 addresses.
+/// The maximum number of hosts. One machine cannot sustain more, and the subnet has 254 addresses.
 pub const MOST_HOSTS: u8 = 64;
-/// Where each host's `stackd` listens.
+/// The port that each host's `stackd` listens on.
 pub const DAEMON_PORT: u16 = 4600;
-/// A path of a Unix socket has at most 107 bytes (`sun_path` of unix(7)); `node64/run/docker.sock` comes after the
+/// A Unix socket path is limited to 107 bytes (`sun_path` in unix(7)), and `node64/run/docker.sock` is appended to the
 /// directory.
 const LONGEST_DIRECTORY: usize = 107 - "/node64/run/docker.sock".len();
 
-/// What a user asks for with `stack dev up`.
+/// The options of `stack dev up`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wishes {
-    /// The cluster's name.
     pub name: String,
-    /// Where everything of it is kept.
+    /// The directory for all of the cluster's files.
     pub directory: PathBuf,
-    /// How many hosts.
+    /// The number of hosts.
     pub nodes: u8,
-    /// How many of them are controllers; the first ones.
+    /// The number of controllers, which are the first hosts.
     pub controllers: u8,
     /// The daemon to run on each host.
     pub stackd: PathBuf,
     /// The shim that the daemon starts.
     pub shim: PathBuf,
-    /// Registries without TLS; `gateway` as the host means this machine as the hosts see it.
+    /// Registries without TLS. The host name `gateway` refers to this machine.
     pub insecure_registries: Vec<String>,
-    /// `KEY=VALUE` lines for every host's `stackd.toml`; dots in the key lead into tables.
+    /// `KEY=VALUE` settings for every host's `stackd.toml`. Dotted keys address nested tables.
     pub settings: Vec<String>,
-    /// Whether hosts reach what this machine reaches.
+    /// Whether hosts are cut off from networks beyond this machine.
     pub isolated: bool,
 }
 
-/// A cluster of namespaced hosts: what is meant to exist, written down before it does.
+/// The record of a cluster of namespaced hosts, saved before any of it is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Cluster {
-    /// Unique among those of this machine.
+    /// Unique on this machine.
     pub name: String,
-    /// Where everything of it is kept.
+    /// The directory for all of the cluster's files.
     pub directory: PathBuf,
     /// The first address of the /24 that the hosts share.
     pub subnet: Ipv4Addr,
-    /// The bridge that links them, in the namespace of the one who made them.
+    /// The bridge that connects the hosts, in the creator's network namespace.
     pub bridge: String,
-    /// The nftables table that lets them out, unless they are isolated.
+    /// The nftables table that gives the hosts outbound access, unless they are isolated.
     pub table: Option<String>,
-    /// Whether forwarding was off on this machine before, and is to be set off again.
+    /// Whether IP forwarding was disabled before and must be disabled again on removal.
     pub forwarding_was_off: bool,
-    /// How many of the hosts, from the first, are controllers.
+    /// The number of controllers, which are the first hosts.
     pub controllers: u8,
     /// The daemon to run on each host.
     pub stackd: PathBuf,
@@ -62,7 +61,7 @@ pub struct Cluster {
     pub insecure_registries: Vec<String>,
     /// `KEY=VALUE` lines for every host's `stackd.toml`.
     pub settings: Vec<String>,
-    /// In order of their numbers.
+    /// Sorted by host number.
     pub hosts: Vec<Host>,
 }
 
@@ -72,65 +71,42 @@ pub struct Cluster {
 pub struct Host {
     /// `node1`, `node2`, …
     pub name: String,
-    /// Its address among the hosts.
+    /// Its address in the cluster's subnet.
     pub address: Ipv4Addr,
     /// This machine's end of its link.
     pub link: String,
     /// Its directory: `state`, `run`, `log`, `stackd.toml`.
     pub directory: PathBuf,
-    /// Its cgroup, relative to the root of each hierarchy, without a slash in front.
+    /// Its cgroup path relative to each hierarchy's root, without a leading slash.
     pub cgroup: PathBuf,
 }
 
-/// A wish that cannot be fulfilled.
+/// Invalid options for `stack dev up`.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum WishError {
-    /// Not a name.
     #[error(
-        "`{name}` cannot be the name of a cluster: expected 1 to 32 lower-case letters, digits and `-`, a letter first"
+        "`{name}` is not a valid cluster name: expected 1 to 32 lower-case letters, digits and `-`, starting with \
+         a letter"
     )]
-    Name {
-        /// Its name.
-        name: String,
-    },
-    /// Too few or too many.
-    #[error("a cluster of {nodes} hosts cannot be made: expected 1 to {MOST_HOSTS}")]
-    Nodes {
-        /// Number of nodes.
-        nodes: u8,
-    },
-    /// A number of controllers that has no use.
+    Name { name: String },
+    #[error("cannot create a cluster of {nodes} hosts: expected 1 to {MOST_HOSTS}")]
+    Nodes { nodes: u8 },
     #[error("{controllers} controllers of {nodes} hosts: expected 1, 3 or 5, and not more than there are hosts")]
-    Controllers {
-        /// Number of controllers.
-        controllers: u8,
-        /// How many hosts there are.
-        nodes: u8,
-    },
-    /// Sockets in it could not be reached.
+    Controllers { controllers: u8, nodes: u8 },
+    /// The path is too long for Unix sockets.
     #[error("the directory {} is longer than {LONGEST_DIRECTORY} bytes, so sockets in it could not be opened; choose a shorter one with --state-dir", directory.display())]
     Directory {
-        /// What was given or is the default.
+        /// The given or default directory.
         directory: PathBuf,
     },
-    /// Not an absolute path.
     #[error("the directory {} is not absolute", directory.display())]
-    Relative {
-        /// Its directory.
-        directory: PathBuf,
-    },
+    Relative { directory: PathBuf },
     /// Not `KEY=VALUE`.
     #[error("`--set {setting}`: expected KEY=VALUE, as in `heartbeat=\"500ms\"` or `network.pool=[\"172.30.0.0/16\"]`")]
-    Setting {
-        /// The setting.
-        setting: String,
-    },
+    Setting { setting: String },
 }
 
-/// Decides a cluster in a subnet that was found free.
-///
-/// # Errors
-/// The wish that cannot be fulfilled.
+/// Validates the options and lays out a cluster in a free subnet.
 pub fn decide(wishes: &Wishes, subnet: Ipv4Addr) -> Result<Cluster, WishError> {
     check(wishes)?;
     let [first, second, third, _] = subnet.octets();
@@ -195,13 +171,12 @@ fn check(wishes: &Wishes) -> Result<(), WishError> {
 }
 
 impl Cluster {
-    /// This machine as the hosts see it.
+    /// This machine's address in the hosts' subnet.
     #[must_use]
     pub fn gateway(&self) -> Ipv4Addr {
         Ipv4Addr::from(u32::from(self.subnet) | 1)
     }
 
-    /// The host of this name.
     #[must_use]
     pub fn host(&self, name: &str) -> Option<&Host> {
         self.hosts.iter().find(|host| host.name == name)
@@ -229,7 +204,7 @@ impl Cluster {
         let registries = self.insecure_registries.iter().cloned().map(toml::Value::String).collect();
         table.insert("insecure_registries".to_owned(), toml::Value::Array(registries));
         for setting in &self.settings {
-            // Checked when the cluster was decided.
+            // Already validated when the cluster was laid out.
             let _ = apply_setting(&mut table, setting);
         }
         table.to_string()
@@ -237,19 +212,18 @@ impl Cluster {
 }
 
 impl Host {
-    /// What outlives a power cut.
+    /// Data that survives a power cut.
     #[must_use]
     pub fn state_directory(&self) -> PathBuf {
         self.directory.join("state")
     }
 
-    /// What does not: sockets.
+    /// Sockets and other files that do not survive a power cut.
     #[must_use]
     pub fn run_directory(&self) -> PathBuf {
         self.directory.join("run")
     }
 
-    /// What its programs say.
     #[must_use]
     pub fn log_directory(&self) -> PathBuf {
         self.directory.join("log")
@@ -261,7 +235,7 @@ impl Host {
         self.directory.join("stackd.toml")
     }
 
-    /// Where the supervisor listens to the CLI.
+    /// The socket on which the supervisor accepts CLI requests.
     #[must_use]
     pub fn control_socket(&self) -> PathBuf {
         self.run_directory().join("host.sock")
@@ -279,21 +253,21 @@ impl Host {
         self.run_directory().join("docker.sock")
     }
 
-    /// The cgroup of the supervisor and the daemon. They have one of their own because on cgroup v2 a cgroup that hands
-    /// controllers down may hold no process itself.
+    /// The cgroup of the supervisor and the daemon. It is a separate leaf because on cgroup v2 a cgroup that delegates
+    /// controllers cannot contain processes.
     #[must_use]
     pub fn daemon_cgroup(&self) -> PathBuf {
         self.cgroup.join("daemon")
     }
 
-    /// The cgroup below which the daemon makes those of its containers.
+    /// The parent cgroup of the daemon's containers.
     #[must_use]
     pub fn container_cgroup(&self) -> PathBuf {
         self.cgroup.join("containers")
     }
 }
 
-/// Puts `KEY=VALUE` into a table. A value that is not TOML is taken as text.
+/// Sets `KEY=VALUE` in a table. A value that is not valid TOML is treated as a string.
 fn apply_setting(table: &mut toml::Table, setting: &str) -> Result<(), WishError> {
     let refuse = || WishError::Setting { setting: setting.to_owned() };
     let (key, value) = setting.split_once('=').ok_or_else(refuse)?;
@@ -317,7 +291,7 @@ fn apply_setting(table: &mut toml::Table, setting: &str) -> Result<(), WishError
     Ok(())
 }
 
-/// The first free /24 below 10.64.0.0/10, looked for from a place that the caller drew.
+/// The first free /24 in 10.64.0.0/10, searching from the random offset `draw`.
 #[must_use]
 pub fn choose_subnet(taken: &[(Ipv4Addr, u8)], draw: u32) -> Option<Ipv4Addr> {
     const SUBNETS: u32 = 1 << 14;
@@ -327,7 +301,7 @@ pub fn choose_subnet(taken: &[(Ipv4Addr, u8)], draw: u32) -> Option<Ipv4Addr> {
         .find(|subnet| !taken.iter().any(|&(other, length)| overlaps(*subnet, other, length)))
 }
 
-/// Whether a /24 has an address in common with a route. A default route counts for nothing.
+/// Whether a /24 overlaps a route. Default routes are ignored.
 fn overlaps(subnet: Ipv4Addr, other: Ipv4Addr, length: u8) -> bool {
     if length == 0 {
         return false;
@@ -384,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn a_subnet_is_free() {
+    fn the_chosen_subnet_is_free() {
         let all = choose_subnet(&[], 5).unwrap();
         assert_eq!(all, Ipv4Addr::new(10, 64, 5, 0));
         let taken =

@@ -4,30 +4,23 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// A process, as long as it lives.
+/// A process identity that is safe against pid reuse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
-    /// Its id.
     pub pid: i32,
-    /// When it started, in clock ticks since the machine did (field 22 of proc_pid_stat(5)).
+    /// Start time in clock ticks since boot (field 22 of proc_pid_stat(5)).
     pub started: u64,
 }
 
 impl Identity {
-    /// The process that has this id now.
-    ///
-    /// # Errors
-    /// When there is none.
+    /// The process that currently has this pid.
     pub fn of(pid: i32) -> io::Result<Self> {
         let text = fs::read_to_string(format!("/proc/{pid}/stat"))?;
-        let started = started(&text).ok_or_else(|| io::Error::other(format!("/proc/{pid}/stat is not understood")))?;
+        let started = started(&text).ok_or_else(|| io::Error::other(format!("cannot parse /proc/{pid}/stat")))?;
         Ok(Self { pid, started })
     }
 
-    /// Writes it to a file, whole or not at all.
-    ///
-    /// # Errors
-    /// When the file cannot be written.
+    /// Writes the identity to a file atomically.
     pub fn write(self, path: &Path) -> io::Result<()> {
         stack_durable::write_unsynced(
             path,
@@ -36,7 +29,7 @@ impl Identity {
         )
     }
 
-    /// The process that a file names, if it lives.
+    /// The process recorded in a file, if it is still alive.
     #[must_use]
     pub fn read(path: &Path) -> Option<Self> {
         let text = fs::read_to_string(path).ok()?;
@@ -45,7 +38,7 @@ impl Identity {
         Some(named).filter(|named| named.is_alive())
     }
 
-    /// Whether it lives; a zombie does not.
+    /// Whether the process is alive. Zombies count as dead.
     #[must_use]
     pub fn is_alive(self) -> bool {
         fs::read_to_string(format!("/proc/{}/stat", self.pid))
@@ -53,7 +46,7 @@ impl Identity {
     }
 }
 
-/// The fields after the command, which is in parentheses and may itself have any character.
+/// The fields after the command name, which is in parentheses and can contain any character.
 fn fields(stat: &str) -> impl Iterator<Item = &str> {
     stat.rsplit_once(')').map_or("", |(_, rest)| rest).split_whitespace()
 }
@@ -72,7 +65,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_is_known_by_its_start() {
+    fn a_process_is_identified_by_its_start_time() {
         let own = Identity::of(i32::try_from(std::process::id()).unwrap()).unwrap();
         assert!(own.is_alive());
         assert!(!Identity { started: own.started + 1, ..own }.is_alive());

@@ -1,5 +1,5 @@
-//! The first process of a host. It starts `stackd`, reaps orphans and answers the CLI. It runs in the namespaces and control
-//! group of the host.
+//! The init process of a host. It starts `stackd`, reaps orphans and serves CLI requests. It runs in the host's
+//! namespaces and cgroup.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead, BufReader, Write};
@@ -19,47 +19,45 @@ use super::cgroups::wait_until;
 use super::plan::{Cluster, Host};
 use super::process::Identity;
 
-/// How long the CLI waits for a supervisor to answer.
+/// How long the CLI waits for a supervisor to respond.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-/// Why a host's supervisor could not do its work.
+/// A failed supervisor operation.
 #[derive(Debug, thiserror::Error)]
 #[error("the supervisor of {host} could not {what}")]
 pub struct SupervisorError {
-    /// The host.
     pub host: String,
-    /// What, as the end of a sentence.
+    /// The failed action, as a verb phrase.
     pub what: String,
-    /// The cause.
     pub source: io::Error,
 }
 
-/// What the supervisor knows of its daemon.
+/// The supervisor's state for its daemon.
 struct Daemon {
-    /// While it lives.
+    /// Set while the daemon is running.
     pid: Option<i32>,
-    /// Tells the reaper that there is a child again.
+    /// Wakes the reaper when a new child is started.
     started: Sender<()>,
 }
 
-/// Where the supervisor writes which process the daemon is.
+/// The file in which the supervisor records the daemon's process identity.
 #[must_use]
 pub fn daemon_file(host: &Host) -> PathBuf {
     host.run_directory().join("stackd.pid")
 }
 
-/// Runs until the host is switched off.
+/// Runs until the host is powered off.
 ///
 /// # Errors
-/// When it cannot listen for the CLI.
+/// Fails if it cannot listen for CLI requests.
 pub fn supervise(cluster: &Cluster, host: &Host) -> Result<(), SupervisorError> {
     let failed = |what: &str| {
         let (host, what) = (host.name.clone(), what.to_owned());
         move |source| SupervisorError { host, what, source }
     };
-    // Processes whose parent dies, such as shims when stackd does, are reaped here as init does on a real host.
-    nix::sys::prctl::set_child_subreaper(true).map_err(|errno| failed("become the parent of orphans")(errno.into()))?;
-    use_reachable_name_servers().map_err(failed("give the host name servers that it reaches"))?;
+    // Reap orphans, such as shims after stackd dies, as init does on a real host.
+    nix::sys::prctl::set_child_subreaper(true).map_err(|errno| failed("become a child subreaper")(errno.into()))?;
+    use_reachable_name_servers().map_err(failed("configure reachable nameservers"))?;
     let listener = UnixListener::bind(host.control_socket()).map_err(failed("listen for the CLI"))?;
     let (started, starts) = channel();
     let daemon = Arc::new(Mutex::new(Daemon { pid: None, started }));
@@ -72,15 +70,15 @@ pub fn supervise(cluster: &Cluster, host: &Host) -> Result<(), SupervisorError> 
     for stream in listener.incoming() {
         match stream.and_then(|stream| answer(&stream, cluster, host, &daemon)) {
             Ok(()) => {}
-            // One caller that went away is not the end of the host.
-            Err(error) => tracing::warn!(host = host.name, %error, "a call of the CLI could not be answered"),
+            // A disconnected client must not take the host down.
+            Err(error) => tracing::warn!(host = host.name, %error, "could not respond to a CLI request"),
         }
     }
     Ok(())
 }
 
 fn lock(daemon: &Mutex<Daemon>) -> MutexGuard<'_, Daemon> {
-    // The pid is set in one assignment, so a panic elsewhere leaves it whole.
+    // The pid is set in a single assignment, so a poisoned lock still holds valid state.
     daemon.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -88,14 +86,14 @@ fn daemon_log(host: &Host) -> PathBuf {
     host.log_directory().join("stackd.log")
 }
 
-/// Writes how the daemon ended to where it wrote itself, for the one who looks there for the reason.
+/// Appends the daemon's exit status to its log, where users look for the reason.
 fn note_end(log: &Path, status: WaitStatus) {
     let how = match status {
         WaitStatus::Exited(_, code) => format!("it exited with {code}"),
         WaitStatus::Signaled(_, signal, _) => format!("it was killed by {signal}"),
         _ => return,
     };
-    // Without room for a line the daemon's end is still seen by all who wait for it.
+    // Ignore write errors: waiters still see the daemon exit.
     let _ = OpenOptions::new().create(true).append(true).open(log).and_then(|mut log| writeln!(log, "(stackd: {how})"));
 }
 
@@ -107,12 +105,12 @@ fn reap(daemon: &Mutex<Daemon>, starts: &Receiver<()>, file: &Path, log: &Path) 
                 if daemon.pid == Some(pid.as_raw()) {
                     daemon.pid = None;
                     note_end(log, status);
-                    // The identity in it is of a process that is gone, which readers see for themselves.
+                    // If this fails, readers still detect that the recorded process is gone.
                     let _ = fs::remove_file(file);
                 }
             }
             Ok(_) | Err(Errno::EINTR) => {}
-            // No child at all: nothing can end before something is started.
+            // No children: block until one is started.
             Err(_) => {
                 if starts.recv().is_err() {
                     return;
@@ -132,17 +130,17 @@ fn answer(stream: &UnixStream, cluster: &Cluster, host: &Host, daemon: &Mutex<Da
             Err(error) => format!("error {error}\n"),
         },
         "ping" => "here\n".to_owned(),
-        other => format!("error `{other}` is not understood: expected `start` or `ping`\n"),
+        other => format!("error unknown command `{other}`: expected `start` or `ping`\n"),
     };
     let mut stream = stream;
     stream.write_all(reply.as_bytes())
 }
 
-/// Starts the daemon unless it runs.
+/// Starts the daemon unless it is running.
 fn start(cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<i32> {
     // A killed daemon looks dead before its last thread ends. It holds its locks and ports until it can be reaped.
     if !wait_until(|| lock(daemon).pid.is_none() || Identity::read(&daemon_file(host)).is_some()) {
-        return Err(io::Error::other("the former stackd does not end"));
+        return Err(io::Error::other("the previous stackd did not exit"));
     }
     let mut daemon = lock(daemon);
     if let Some(pid) = daemon.pid {
@@ -165,7 +163,7 @@ fn start(cluster: &Cluster, host: &Host, daemon: &Mutex<Daemon>) -> io::Result<i
     Ok(pid)
 }
 
-/// A resolver on this machine's loopback cannot be reached from another network namespace; what it asks itself can.
+/// A loopback resolver is unreachable from another network namespace, so use its upstream servers.
 fn use_reachable_name_servers() -> io::Result<()> {
     const BEHIND_SYSTEMD_RESOLVED: &str = "/run/systemd/resolve/resolv.conf";
     let present = fs::read_to_string("/etc/resolv.conf").unwrap_or_default();
@@ -181,7 +179,7 @@ fn use_reachable_name_servers() -> io::Result<()> {
         .map_err(io::Error::from)
 }
 
-/// Says one line to a host's supervisor and returns its answer.
+/// Sends one line to a host's supervisor and returns the response.
 fn call(host: &Host, line: &str) -> io::Result<String> {
     let mut stream = UnixStream::connect(host.control_socket())?;
     stream.set_read_timeout(Some(PATIENCE))?;
@@ -194,24 +192,21 @@ fn call(host: &Host, line: &str) -> io::Result<String> {
     }
 }
 
-/// Whether the host's supervisor answers.
+/// Whether the host's supervisor responds.
 #[must_use]
 pub fn is_up(host: &Host) -> bool {
     call(host, "ping").is_ok()
 }
 
-/// Has the host start its daemon unless it runs.
-///
-/// # Errors
-/// When the supervisor cannot be reached or cannot start it.
+/// Asks the supervisor to start the daemon unless it is running.
 pub fn start_daemon(host: &Host) -> Result<Pid, SupervisorError> {
     let failed = |source| SupervisorError { host: host.name.clone(), what: "start stackd".to_owned(), source };
     let reply = call(host, "start").map_err(failed)?;
     let pid = reply.strip_prefix("pid ").and_then(|pid| pid.parse().ok());
-    pid.map(Pid::from_raw).ok_or_else(|| failed(io::Error::other(format!("it answered `{reply}`"))))
+    pid.map(Pid::from_raw).ok_or_else(|| failed(io::Error::other(format!("it responded with `{reply}`"))))
 }
 
-/// The program that is the first process of a host, and its arguments before those that name the host.
+/// The binary that runs as a host's init process, and the arguments that precede the host-specific ones.
 #[derive(Debug, Clone)]
 pub struct Launcher {
     /// `stack` itself.
@@ -220,10 +215,7 @@ pub struct Launcher {
     pub arguments: Vec<String>,
 }
 
-/// Starts a host's supervisor in namespaces of its own and in the host's cgroups.
-///
-/// # Errors
-/// When a namespace, a cgroup or the program is refused.
+/// Starts a host's supervisor in new namespaces and in the host's cgroups.
 pub fn launch(
     launcher: &Launcher,
     cluster: &Cluster,
@@ -262,7 +254,7 @@ pub fn launch(
             use nix::sched::{CloneFlags, unshare};
             nix::unistd::setsid()?;
             for mut cgroup in &cgroups {
-                // 0 is the process that writes (cgroups(7)).
+                // Writing 0 moves the writing process (cgroups(7)).
                 cgroup.write_all(b"0")?;
             }
             unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS)?;

@@ -1,5 +1,5 @@
-//! Test clusters with real hosts. Only the daemon is a stand-in: a test below that runs as a program, listens on the configured
-//! addresses, has a "container" and mounts something.
+//! Tests of clusters with real hosts. Only the daemon is a stub: a test function below that runs as a process, listens
+//! on the configured addresses, starts a fake container and creates a mount.
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
@@ -21,12 +21,12 @@ use super::cluster::{self, with_causes};
 use super::process::Identity;
 use super::*;
 
-/// How long anything may take that should take no time at all.
+/// Timeout for operations that should be nearly instant.
 const PATIENCE: Duration = Duration::from_secs(20);
-/// How long to wait for an answer that should not come.
+/// How long to wait for a response that should not arrive.
 const SILENCE: Duration = Duration::from_millis(800);
 
-/// Not a test of its own: the first process of a host, when it is started with a cluster's directory and a host's name.
+/// Not a real test: acts as a host's init process when started with a cluster directory and a host name.
 #[test]
 #[ignore = "entry point of a child process"]
 fn the_first_process_of_a_host() {
@@ -37,7 +37,7 @@ fn the_first_process_of_a_host() {
     runtime.block_on(run(command, &Setup)).unwrap();
 }
 
-/// Not a test of its own: the daemon, when it is started with the path of its configuration.
+/// Not a real test: acts as the daemon when started with the path of its configuration.
 #[test]
 #[ignore = "entry point of a child process"]
 fn a_stand_in_for_stackd() {
@@ -65,7 +65,7 @@ fn a_stand_in_for_stackd() {
     }
 }
 
-/// Says who it is, or what another host says.
+/// Replies with this host's name, or relays the reply of another host.
 fn reply(mut stream: TcpStream, name: &str) {
     let mut line = String::new();
     BufReader::new(stream.try_clone().unwrap()).read_line(&mut line).unwrap();
@@ -85,7 +85,7 @@ fn ask(address: Ipv4Addr, question: &str, patience: Duration) -> Option<String> 
     Some(line.trim().to_owned()).filter(|line| !line.is_empty())
 }
 
-/// A process in a cgroup of its own below the given one, as a container is, unless it was started before; and a mount.
+/// Starts a fake container (a process in a child cgroup of `parent`) unless it already exists, and creates a mount.
 fn contain(state: &Path, parent: &str) {
     let file = state.join("container.pid");
     if Identity::read(&file).is_some() {
@@ -106,7 +106,7 @@ fn contain(state: &Path, parent: &str) {
     std::thread::spawn(move || child.wait());
 }
 
-/// Hosts become a cluster by a file.
+/// A fake setup that represents the formed cluster with a file.
 struct Setup;
 
 impl ClusterSetup for Setup {
@@ -135,7 +135,7 @@ impl ClusterSetup for Setup {
     }
 }
 
-/// A cluster of a test, of which nothing remains after the test however it ends.
+/// A test's cluster, removed on drop even if the test fails.
 struct Trial {
     which: Which,
     launcher: Launcher,
@@ -209,7 +209,7 @@ impl Trial {
 impl Drop for Trial {
     fn drop(&mut self) {
         let directory = self.directory();
-        // A runtime cannot be started on a thread that is in one.
+        // Runtimes cannot be nested, so use a new thread.
         let cleaned = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(cluster::down(&directory, &Setup)).map_err(|error| with_causes(&error))
@@ -228,7 +228,7 @@ fn starts(host: &Host) -> usize {
     fs::read_to_string(host.state_directory().join("starts")).unwrap().lines().count()
 }
 
-/// Everything of a cluster that this machine still has.
+/// Lists the cluster's leftovers on this machine.
 async fn traces(cluster: &Cluster) -> Vec<String> {
     let mut found = Vec::new();
     let links = Rtnetlink::open().unwrap().links().unwrap();
@@ -254,7 +254,7 @@ async fn traces(cluster: &Cluster) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn hosts_live_die_and_leave_nothing() {
+async fn host_lifecycle_leaves_nothing_behind() {
     let trial = Trial::new();
     trial.run(trial.up(3, &[], false)).await.unwrap();
     let cluster = trial.cluster();
@@ -262,7 +262,7 @@ async fn hosts_live_die_and_leave_nothing() {
     let again = trial.run(trial.up(3, &[], false)).await.unwrap_err();
     assert!(again.to_string().contains("`stack dev down` removes it"), "{again}");
     let address = |number: usize| cluster.hosts[number - 1].address;
-    // Each by its own name, in this machine's namespace and among themselves.
+    // Each host replies with its own name, both to this machine and to the other hosts.
     for host in &cluster.hosts {
         assert_eq!(ask(host.address, "who", PATIENCE), Some(format!("{0} {0}", host.name)));
         assert_eq!(trial.state(&host.name).await, HostState::Running);
@@ -275,7 +275,7 @@ async fn hosts_live_die_and_leave_nothing() {
     assert!(listed[1].ports.is_empty());
     UnixStream::connect(listed[2].docker_host.strip_prefix("unix://").unwrap()).unwrap();
 
-    // Cut off, and linked again: nothing on the host notices.
+    // Partition and heal: the host's processes are unaffected.
     let before = host::daemon(&cluster.hosts[1]).unwrap();
     trial.run(DevCommand::Partition { target: trial.target("node2") }).await.unwrap();
     assert_eq!(trial.state("node2").await, HostState::Partitioned);
@@ -286,7 +286,7 @@ async fn hosts_live_die_and_leave_nothing() {
     assert_eq!(from_one(address(2)), "node2 node2");
     assert_eq!(host::daemon(&cluster.hosts[1]), Some(before));
 
-    // Paused: it answers nobody, and goes on.
+    // A paused host does not respond until it is resumed.
     trial.run(DevCommand::Pause { target: trial.target("node2") }).await.unwrap();
     assert_eq!(trial.state("node2").await, HostState::Paused);
     assert_eq!(from_one(address(2)), "nobody");
@@ -294,7 +294,7 @@ async fn hosts_live_die_and_leave_nothing() {
     assert_eq!(from_one(address(2)), "node2 node2");
     assert_eq!((trial.state("node2").await, starts(&cluster.hosts[1])), (HostState::Running, 1));
 
-    // The daemon dies alone, in both ways, and what it started goes on.
+    // Kill only the daemon, in both ways; its containers keep running.
     let one = &cluster.hosts[0];
     let contained = container(one);
     trial.run(DevCommand::Kill { target: trial.target("node1"), daemon: true }).await.unwrap();
@@ -305,7 +305,7 @@ async fn hosts_live_die_and_leave_nothing() {
     assert_ne!(host::daemon(one).unwrap().pid, pid);
     assert_eq!((container(one), starts(one)), (contained, 3));
     assert_eq!(from_one(address(2)), "node2 node2");
-    // As a test or a user does it, by the process id of the listing.
+    // Kill it by the pid from the listing, as a test or user would.
     let pid = list(&cluster, &Setup).await.unwrap()[0].pid.unwrap();
     kill(Pid::from_raw(pid), Signal::SIGKILL).unwrap();
     assert!(wait_until(|| host::daemon(one).is_none()));
@@ -315,10 +315,10 @@ async fn hosts_live_die_and_leave_nothing() {
     trial.run(DevCommand::Restart { target: trial.target("node1"), daemon: true }).await.unwrap();
     assert_eq!(container(one), contained);
 
-    // The power fails: everything goes but the state. A second time changes nothing.
+    // Power off: only the state survives. Repeating it is a no-op.
     let three = &cluster.hosts[2];
     let contained = container(three);
-    // A paused container is no obstacle.
+    // A paused container does not block this.
     Hierarchies::find().unwrap().freeze(&three.container_cgroup().join("one"), true).unwrap();
     for _ in 0..2 {
         trial.run(DevCommand::Kill { target: trial.target("node3"), daemon: false }).await.unwrap();
@@ -328,14 +328,14 @@ async fn hosts_live_die_and_leave_nothing() {
         assert_eq!(starts(three), 1);
     }
     let refused = trial.run(DevCommand::Pause { target: trial.target("node3") }).await.unwrap_err();
-    assert_eq!(refused.to_string(), "node3 is dead; `stack dev restart node3` switches it on");
+    assert_eq!(refused.to_string(), "node3 is dead; `stack dev restart node3` powers it on");
     trial.run(DevCommand::Restart { target: trial.target("node3"), daemon: false }).await.unwrap();
     assert_eq!(from_one(address(3)), "node3 node3");
     assert_eq!(starts(three), 2);
     let unknown = trial.run(DevCommand::Kill { target: trial.target("node9"), daemon: false }).await.unwrap_err();
     assert!(unknown.to_string().contains("it has node1, node2, node3"), "{unknown}");
 
-    // Also from states that are none of the usual ones.
+    // Teardown also works from unusual states.
     trial.run(DevCommand::Pause { target: trial.target("node1") }).await.unwrap();
     trial.run(DevCommand::Partition { target: trial.target("node2") }).await.unwrap();
     let processes: Vec<Identity> = cluster.hosts.iter().map(container).collect();
@@ -350,7 +350,7 @@ async fn hosts_live_die_and_leave_nothing() {
 }
 
 #[tokio::test]
-async fn a_cluster_that_does_not_come_up_leaves_nothing_but_the_reason() {
+async fn a_failed_up_cleans_up_and_reports_the_reason() {
     let trial = Trial::new();
     let error = trial.run(trial.up(2, &["fails=true"], true)).await.unwrap_err();
     let text = error.to_string();
@@ -373,11 +373,11 @@ async fn a_cluster_that_does_not_come_up_leaves_nothing_but_the_reason() {
 }
 
 #[tokio::test]
-async fn what_a_crash_left_is_removed() {
+async fn leftovers_of_a_crash_are_removed() {
     let trial = Trial::new();
     trial.run(trial.up(2, &[], true)).await.unwrap();
     let cluster = trial.cluster();
-    // The supervisor is gone but not what it started; a link is gone; a file of the record is half written.
+    // The supervisor is gone but its children are not; a link is missing; a record file is half written.
     let hierarchies = Hierarchies::find().unwrap();
     let members = hierarchies.processes(&cluster.hosts[0].daemon_cgroup());
     let supervisor = members.iter().min().copied().unwrap();
@@ -387,18 +387,18 @@ async fn what_a_crash_left_is_removed() {
     trial.down().await.unwrap();
     assert_eq!(traces(&cluster).await, Vec::<String>::new());
 
-    // The intent is on disk and nothing else is.
+    // Only the record exists.
     fs::create_dir_all(&cluster.directory).unwrap();
     fs::write(cluster.directory.join("cluster.json"), serde_json::to_vec(&cluster).unwrap()).unwrap();
     trial.down().await.unwrap();
     assert_eq!(traces(&cluster).await, Vec::<String>::new());
 
-    // Not even that: `up` ended before it had decided.
+    // No record either: `up` was killed before writing it.
     fs::create_dir_all(&cluster.directory).unwrap();
     trial.down().await.unwrap();
     assert!(!cluster.directory.exists());
 
-    // A directory of somebody else is not touched.
+    // An unrelated directory is left untouched.
     fs::create_dir_all(cluster.directory.join("precious")).unwrap();
     trial.down().await.unwrap();
     let foreign = trial.run(trial.up(1, &[], true)).await.unwrap_err();
@@ -406,7 +406,7 @@ async fn what_a_crash_left_is_removed() {
     assert!(cluster.directory.join("precious").exists());
 }
 
-/// A machine of its own, with an interface to one outside that answers as a daemon does.
+/// An isolated network namespace, linked to an outside one that responds like a daemon.
 async fn machine_outside() -> std::fs::File {
     let netns = std::thread::spawn(|| {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
@@ -434,7 +434,7 @@ async fn machine_outside() -> std::fs::File {
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let peer = stream.peer_addr().unwrap().ip();
-            // A stream that is closed with something unread in it takes the answer back.
+            // Closing a socket with unread data sends a reset, which discards the response.
             let _ = BufReader::new(&stream).read_line(&mut String::new());
             let _ = writeln!(stream, "outside sees {peer}");
         }
@@ -443,7 +443,7 @@ async fn machine_outside() -> std::fs::File {
 }
 
 #[test]
-fn hosts_reach_each_other_and_the_world_past_a_firewall_that_drops() {
+fn hosts_reach_each_other_and_the_outside_despite_a_drop_policy() {
     let trial = async {
         let _outside = machine_outside().await;
         let table = "table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }";

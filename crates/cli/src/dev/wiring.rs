@@ -1,4 +1,4 @@
-//! Links between the hosts, and their way out. Besides `firewall` the only file of `stack dev` with netlink.
+//! Links between the hosts, and their outbound access. Only this module and `firewall` use netlink in `stack dev`.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,28 +15,25 @@ use super::plan::{Cluster, Host};
 const INTERFACE: &str = "eth0";
 const FORWARDING: &str = "/proc/sys/net/ipv4/ip_forward";
 
-/// Something that the kernel refused.
+/// A failed network setup operation.
 #[derive(Debug, thiserror::Error)]
 #[error("could not {what}")]
 pub struct WiringError {
-    /// What, as the end of a sentence.
+    /// The failed action, as a verb phrase.
     pub what: String,
-    /// The cause.
     pub source: WiringCause,
 }
 
-/// Why the kernel refused.
+/// The underlying kernel error.
 #[derive(Debug, thiserror::Error)]
 pub enum WiringCause {
-    /// By netlink.
     #[error(transparent)]
     Netlink(#[from] stack_netlink::Error),
-    /// By a file.
     #[error(transparent)]
     File(#[from] io::Error),
 }
 
-/// Turns a refusal into an error that says what was tried.
+/// Wraps a kernel error with the action that failed.
 pub(super) fn failed<E: Into<WiringCause>>(what: impl FnOnce() -> String) -> impl FnOnce(E) -> WiringError {
     move |source| WiringError { what: what(), source: source.into() }
 }
@@ -49,16 +46,13 @@ fn index_of(connection: &Rtnetlink, name: &str) -> Result<u32, WiringError> {
     connection.index_of(name).map_err(failed(|| format!("find the link {name}")))
 }
 
-/// The same address has the same link-layer address, so that a host which was started again is found at once.
+/// Derives the MAC address from the IP address, so ARP caches stay valid when a host restarts.
 const fn link_address(address: Ipv4Addr) -> [u8; 6] {
     let [first, second, third, fourth] = address.octets();
     [0x02, 0x53, first, second, third, fourth]
 }
 
-/// Every IPv4 destination that this machine routes, with the length of its prefix.
-///
-/// # Errors
-/// When the kernel does not list them.
+/// Every IPv4 route destination on this machine, with its prefix length.
 pub fn routed() -> Result<Vec<(Ipv4Addr, u8)>, WiringError> {
     let routes = connect()?.routes().map_err(failed(|| "list the routes of this machine".to_owned()))?;
     let ipv4 = |route: Route| match route.to {
@@ -68,50 +62,38 @@ pub fn routed() -> Result<Vec<(Ipv4Addr, u8)>, WiringError> {
     Ok(routes.into_iter().filter_map(ipv4).collect())
 }
 
-/// Whether this machine passes packets on.
-///
-/// # Errors
-/// When it cannot be asked.
+/// Whether IP forwarding is enabled.
 pub fn forwards() -> Result<bool, WiringError> {
     let text = fs::read_to_string(FORWARDING).map_err(failed(|| format!("read {FORWARDING}")))?;
     Ok(text.trim() == "1")
 }
 
-/// Sets whether this machine passes packets on.
-///
-/// # Errors
-/// When it may not be set.
+/// Enables or disables IP forwarding.
 pub fn set_forwarding(on: bool) -> Result<(), WiringError> {
     fs::write(FORWARDING, if on { "1" } else { "0" }).map_err(failed(|| format!("write {FORWARDING}")))
 }
 
-/// Makes the bridge with this machine's address on it.
-///
-/// # Errors
-/// What the kernel refused.
+/// Creates the bridge and assigns this machine's address to it.
 pub fn make_bridge(cluster: &Cluster) -> Result<(), WiringError> {
     let connection = connect()?;
     let name = cluster.bridge.as_str();
     let link = NewLink::new(name, LinkKind::Bridge).address(link_address(cluster.gateway()));
-    connection.make_link(&link).map_err(failed(|| format!("make the bridge {name}")))?;
+    connection.make_link(&link).map_err(failed(|| format!("create the bridge {name}")))?;
     let index = index_of(&connection, name)?;
     connection
         .add_address(index, in_subnet(cluster.gateway()))
         .map_err(failed(|| format!("give the bridge {name} the address {}", cluster.gateway())))?;
-    connection.change_link(index, &[LinkChange::Up]).map_err(failed(|| format!("set the bridge {name} up")))
+    connection.change_link(index, &[LinkChange::Up]).map_err(failed(|| format!("bring up the bridge {name}")))
 }
 
-/// An address with the length of a cluster's subnet.
+/// An address with the prefix length of a cluster's subnet.
 const fn in_subnet(address: Ipv4Addr) -> Ipv4Net {
     Ipv4Net::new_assert(address, 24)
 }
 
-/// Lets the hosts reach what this machine reaches.
-///
-/// # Errors
-/// What the kernel refused.
+/// Gives the hosts outbound access through this machine.
 pub fn let_out(cluster: &Cluster, table: &str) -> Result<(), WiringError> {
-    let what = || format!("make the nftables table `ip {table}`");
+    let what = || format!("create the nftables table `ip {table}`");
     let nftables = Nftables::open().map_err(failed(|| "open an nftables socket".to_owned()))?;
     let conditions =
         vec![Condition::Source(in_subnet(cluster.subnet).into()), Condition::OutputNot(cluster.bridge.clone())];
@@ -122,25 +104,19 @@ pub fn let_out(cluster: &Cluster, table: &str) -> Result<(), WiringError> {
     if forwards()? { Ok(()) } else { set_forwarding(true) }
 }
 
-/// Removes the table of [`let_out`]. One that is gone is no error.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes the table created by [`let_out`]. Succeeds if it does not exist.
 pub fn remove_table(table: &str) -> Result<(), WiringError> {
     let nftables = Nftables::open().map_err(failed(|| "open an nftables socket".to_owned()))?;
     let removed = nftables.remove(Family::Ip, table);
     removed.map(drop).map_err(failed(|| format!("remove the nftables table `ip {table}`")))
 }
 
-/// Links a host, whose namespace is given, to the bridge.
-///
-/// # Errors
-/// What the kernel refused.
+/// Connects a host's network namespace to the bridge.
 pub fn wire(cluster: &Cluster, host: &Host, netns: &File) -> Result<(), WiringError> {
     remove_link(&host.link)?;
     let outer = connect()?;
     let inner = Rtnetlink::open_in(netns).map_err(failed(|| format!("open a netlink socket in {}", host.name)))?;
-    let what = || format!("link {} to the others", host.name);
+    let what = || format!("connect {} to the other hosts", host.name);
     inner.set_up("lo").map_err(failed(what))?;
     let address = Some(link_address(host.address));
     let kind = LinkKind::Veth { peer: INTERFACE, netns: Some(netns.as_fd()), address };
@@ -153,48 +129,33 @@ pub fn wire(cluster: &Cluster, host: &Host, netns: &File) -> Result<(), WiringEr
     heal(&host.link, &cluster.bridge)
 }
 
-/// Takes a link off the bridge. Its ends stay up, so the host does not see what happened.
-///
-/// # Errors
-/// What the kernel refused.
+/// Detaches a link from the bridge. Both ends stay up, so the host sees no link change.
 pub fn partition(link: &str) -> Result<(), WiringError> {
     let connection = connect()?;
     let removed = connection.change_link(index_of(&connection, link)?, &[LinkChange::Master(None)]);
-    removed.map_err(failed(|| format!("take the link {link} off its bridge")))
+    removed.map_err(failed(|| format!("detach the link {link} from its bridge")))
 }
 
-/// Puts a link onto the bridge.
-///
-/// # Errors
-/// What the kernel refused.
+/// Attaches a link to the bridge.
 pub fn heal(link: &str, bridge: &str) -> Result<(), WiringError> {
     let connection = connect()?;
     let index = index_of(&connection, bridge)?;
     let put = connection.change_link(index_of(&connection, link)?, &[LinkChange::Master(Some(index))]);
-    put.map_err(failed(|| format!("put the link {link} onto the bridge {bridge}")))
+    put.map_err(failed(|| format!("attach the link {link} to the bridge {bridge}")))
 }
 
-/// Whether a link exists and is on no bridge.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// Whether a link exists and is detached from any bridge.
 pub fn is_partitioned(link: &str) -> Result<bool, WiringError> {
     let found = connect()?.link(link).map_err(failed(|| format!("look up the link {link}")))?;
     Ok(found.is_some_and(|found| found.master.is_none()))
 }
 
-/// Removes a link. One that is gone is no error.
-///
-/// # Errors
-/// What the kernel refused.
+/// Removes a link. Succeeds if it does not exist.
 pub fn remove_link(name: &str) -> Result<(), WiringError> {
     connect()?.remove_link(name).map(drop).map_err(failed(|| format!("remove the link {name}")))
 }
 
-/// Whether another cluster's bridge is on this machine.
-///
-/// # Errors
-/// When the kernel cannot be asked.
+/// Whether another cluster's bridge exists on this machine.
 pub fn others_exist(cluster: &Cluster) -> Result<bool, WiringError> {
     let links = connect()?.links().map_err(failed(|| "list the links of this machine".to_owned()))?;
     let is_bridge = |name: &str| {

@@ -2,27 +2,27 @@
 
 use std::path::PathBuf;
 
-/// Looked for upwards from the working directory, the first one first.
+/// Searched for upwards from the working directory, in order of preference.
 pub const DEFAULT_NAMES: [&str; 6] =
     ["stack.yaml", "stack.yml", "compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
-/// Read over a default file that is beside it, the first one first.
+/// Override files merged over a default file in the same directory, in order of preference.
 const OVER_STACK: [&str; 2] = ["stack.override.yaml", "stack.override.yml"];
-/// As Docker Compose looks for them, whatever the default file's own name.
+/// Searched for as in Docker Compose, regardless of the default file's name.
 const OVER_COMPOSE: [&str; 4] =
     ["compose.override.yml", "compose.override.yaml", "docker-compose.override.yml", "docker-compose.override.yaml"];
 
-/// The files of one directory that are taken when none is named.
+/// The files of one directory that are used when none is specified.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Defaults {
     /// The stack file, if there is one.
     pub file: Option<&'static str>,
-    /// The file that is read over it.
+    /// The override file.
     pub over: Option<&'static str>,
-    /// Others that could be meant.
+    /// Other candidates that were ignored.
     pub passed_over: Vec<&'static str>,
 }
 
-/// `exists`: whether the directory has a file of a name.
+/// `exists` reports whether the directory contains a file with the given name.
 pub fn defaults(exists: &dyn Fn(&str) -> bool) -> Defaults {
     let mut found = DEFAULT_NAMES.into_iter().filter(|name| exists(name));
     let Some(file) = found.next() else { return Defaults { file: None, over: None, passed_over: Vec::new() } };
@@ -34,20 +34,20 @@ pub fn defaults(exists: &dyn Fn(&str) -> bool) -> Defaults {
     Defaults { file: Some(file), over: first, passed_over }
 }
 
-/// The files of COMPOSE_FILE, as seen from the working directory.
+/// The files in COMPOSE_FILE, relative to the working directory.
 pub fn named_by<'v>(variable: &dyn Fn(&str) -> Option<&'v str>) -> Vec<PathBuf> {
     let separator = variable("COMPOSE_PATH_SEPARATOR").filter(|separator| !separator.is_empty()).unwrap_or(":");
     let files = variable("COMPOSE_FILE").unwrap_or_default();
     files.split(separator).filter(|path| !path.is_empty()).map(PathBuf::from).collect()
 }
 
-/// The files of COMPOSE_ENV_FILES, divided by commas.
+/// The comma-separated files in COMPOSE_ENV_FILES.
 pub fn environment_files(variable: Option<&str>) -> Vec<PathBuf> {
     let files = variable.unwrap_or_default().split(',').map(str::trim);
     files.filter(|path| !path.is_empty()).map(PathBuf::from).collect()
 }
 
-/// What counts as yes in a variable that switches something.
+/// Parses a boolean environment variable.
 pub fn is_true(variable: Option<&str>) -> bool {
     matches!(variable, Some("1" | "t" | "T" | "true" | "True" | "TRUE"))
 }

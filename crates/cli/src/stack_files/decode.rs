@@ -1,23 +1,23 @@
 //! Pure. Decodes files as editors save them: UTF-8, or UTF-16 with a byte order mark.
 
-/// Why bytes are no text.
+/// Why a file could not be decoded as text.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// Another encoding, or no text at all.
+    /// Another encoding, or binary data.
     #[error("line {line} is not valid UTF-8: save the file as UTF-8")]
     NotUtf8 {
-        /// Counted from 1.
+        /// 1-based.
         line: usize,
     },
-    /// A byte-order mark of UTF-16, and something else after it.
-    #[error("it begins as UTF-16 and is not valid UTF-16: save the file as UTF-8")]
+    /// A UTF-16 byte order mark followed by invalid data.
+    #[error("it has a UTF-16 byte order mark but is not valid UTF-16: save the file as UTF-8")]
     NotUtf16,
 }
 
-/// Reads the text of a file.
+/// Decodes the contents of a file.
 ///
 /// # Errors
-/// It is in another encoding.
+/// Fails for any other encoding.
 pub fn decode(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let text = decode_as_is(bytes)?;
     // Old editors end lines with a carriage return alone.
@@ -44,10 +44,10 @@ fn utf16(bytes: &[u8], number: fn([u8; 2]) -> u16) -> Result<String, DecodeError
     String::from_utf16(&units).map_err(|_invalid| DecodeError::NotUtf16)
 }
 
-/// The same for an environment file, whose comments may be in any encoding, as for Docker Compose.
+/// Decodes an environment file. As in Docker Compose, comments may be in any encoding.
 ///
 /// # Errors
-/// Something else than a comment is in another encoding.
+/// Fails if anything other than a comment is in another encoding.
 pub fn decode_environment(bytes: Vec<u8>) -> Result<String, DecodeError> {
     let is_comment = |line: &[u8]| line.trim_ascii_start().starts_with(b"#");
     if std::str::from_utf8(&bytes).is_ok() || bytes.starts_with(&[0xFF, 0xFE]) || bytes.starts_with(&[0xFE, 0xFF]) {
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn another_encoding_is_told_with_its_line() {
+    fn an_encoding_error_reports_its_line() {
         assert_eq!(decode(b"a: 1\nb: h\xe4\n".to_vec()), Err(DecodeError::NotUtf8 { line: 2 }));
         assert_eq!(decode_environment(b"A=1\n# h\xe4\nB=2".to_vec()).as_deref(), Ok("A=1\n# h\u{fffd}\nB=2"));
         assert_eq!(decode_environment(b"A=1\nB=h\xe4".to_vec()), Err(DecodeError::NotUtf8 { line: 2 }));

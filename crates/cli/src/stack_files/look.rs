@@ -1,4 +1,4 @@
-//! The type of the source of a relative mount.
+//! Determines the file type of a relative mount's source.
 
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
@@ -6,7 +6,7 @@ use std::path::Path;
 
 use stack_stackfile::{Found, FoundFile};
 
-/// What is at a path. Links are followed, as a mount would do it.
+/// The file type at a path. Follows symlinks, as a mount would.
 pub fn look(path: &Path) -> Found {
     match std::fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => {
@@ -25,7 +25,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_directories_and_what_is_missing_are_told_apart() {
+    fn files_directories_and_missing_paths_are_distinguished() {
         let place = tempfile::tempdir().unwrap();
         let script = place.path().join("run.sh");
         std::fs::write(&script, "22").unwrap();
