@@ -1,10 +1,10 @@
-//! Sends requests to a daemon's local socket and extracts values from JSON, for scripts in emulated machines, where curl and jq
-//! take seconds to start.
+//! Sends requests to a daemon's local socket and extracts values from JSON, for scripts in emulated machines, where
+//! curl and jq take seconds to start.
 //!
 //! ```text
-//! ask METHOD PATH [BODY]        prints the body of the answer; fails on an error. The socket is $ASK_SOCKET
-//! ask run CONTAINER WORD...     runs a command in a container with a terminal, and prints its output
-//! ask value .PATH.TO.IT         prints one value of the document on standard input
+//! ask METHOD PATH [BODY]        prints the response body; fails on an error. The socket is $ASK_SOCKET
+//! ask run CONTAINER WORD...     runs a command in a container with a TTY, and prints its output
+//! ask value .PATH.TO.IT         prints one value of the document on stdin
 //! ask last FIELD VALUE WANTED   prints the field WANTED of the last list item whose FIELD is VALUE
 //! ```
 
@@ -18,18 +18,18 @@ use std::time::Duration;
 
 use serde_json::{Value, json};
 
-/// An answer that takes longer is none.
+/// The request timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// The status and the body of an answer.
+/// Sends a request and returns the response status and body.
 fn ask(method: &str, path: &str, body: &str) -> Outcome<(u16, Vec<u8>)> {
     let mut stream = UnixStream::connect(std::env::var("ASK_SOCKET")?)?;
     stream.set_read_timeout(Some(PATIENCE))?;
     let kind = if body.is_empty() { "" } else { "Content-Type: application/json\r\n" };
     let length = body.len();
-    // Of this version the body ends with the connection.
+    // With HTTP/1.0, the body ends when the connection closes.
     write!(stream, "{method} {path} HTTP/1.0\r\nHost: guest\r\n{kind}Content-Length: {length}\r\n\r\n{body}")?;
     let mut answer = Vec::new();
     stream.read_to_end(&mut answer)?;

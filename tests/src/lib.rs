@@ -1,1 +1,1 @@
-//! Only tests: see `tests/`.
+//! This crate contains only tests. See `tests/`.

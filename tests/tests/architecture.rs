@@ -7,7 +7,7 @@ use std::process::Command;
 
 const CRATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates");
 
-/// Each crate and the crates of ours that it may use in production code.
+/// Each crate, and the workspace crates that its production code may use.
 const ALLOWED: &[(&str, &[&str])] = &[
     ("stack-oci", &[]),
     ("stack-faults", &[]),
@@ -61,7 +61,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
         ],
     ),
     ("stack-netlink", &[]),
-    // In place of the published crate, for openraft.
+    // Replaces the published crate of this name, for openraft.
     ("base2histogram", &[]),
     ("stack-shim", &[]),
     ("stack-tunnel", &[]),
@@ -96,7 +96,7 @@ const ALLOWED: &[(&str, &[&str])] = &[
             "stack-routing",
         ],
     ),
-    // For tests only: nothing but tests may use these.
+    // Test-only crates, which production code must not use.
     ("stack-testkit", &["stack-model", "stack-api", "stack-planner", "stack-agent", "stack-testenv"]),
     ("stack-testenv", &[]),
     ("stack-test-runner", &["stack-testenv", "stack-netlink"]),
@@ -104,9 +104,9 @@ const ALLOWED: &[(&str, &[&str])] = &[
     ("stack-tests", &[]),
     ("visits", &[]),
 ];
-/// Crates that decide and touch nothing.
+/// Crates that contain only logic and do no I/O.
 const PURE: &[&str] = &["stack-oci", "stack-model", "stack-stackfile", "stack-planner", "stack-dockerfile"];
-/// What would let a pure crate touch something.
+/// Dependencies that would give a pure crate side effects.
 const EFFECTS: &[&str] = &["tokio", "reqwest", "nix", "libc", "rand", "hyper", "axum", "openraft", "redb"];
 
 #[test]
@@ -148,10 +148,10 @@ fn crates_depend_only_on_what_the_architecture_allows() {
     assert!(wrong.is_empty(), "\n{}", wrong.join("\n"));
 }
 
-/// The most lines of source of a crate: one can still be known as a whole.
+/// Maximum number of source lines per crate, so that it can still be understood as a whole.
 const MOST_LINES: usize = 25_000;
 
-/// The source files of each crate, with their paths below `src`.
+/// The source files of each crate, with their paths under `src`.
 fn sources() -> BTreeMap<String, Vec<(PathBuf, String)>> {
     let mut crates = BTreeMap::new();
     for entry in std::fs::read_dir(CRATES).expect("a folder").filter_map(Result::ok) {
@@ -182,7 +182,7 @@ fn no_crate_is_too_large() {
     assert!(large.is_empty(), "{large:?}");
 }
 
-/// The modules that a source file names by `crate::`, tests left out.
+/// The modules that a source file references through `crate::`, excluding tests.
 fn named(text: &str) -> BTreeSet<&str> {
     let code = text.split("#[cfg(test)]").next().unwrap_or_default();
     let lines = code.lines().filter(|line| !line.trim_start().starts_with("//"));
@@ -194,9 +194,9 @@ fn named(text: &str) -> BTreeSet<&str> {
         .collect()
 }
 
-/// Folders of a crate that need each other cannot be known one by one.
+/// Directories of a crate that depend on each other cannot be understood in isolation.
 #[test]
-fn no_two_folders_of_a_crate_need_each_other() {
+fn no_cyclic_dependencies_between_directories() {
     let mut wrong = Vec::new();
     for (name, files) in sources() {
         let folder = |path: &Path| {
@@ -224,7 +224,7 @@ fn no_two_folders_of_a_crate_need_each_other() {
 }
 
 #[test]
-fn no_crate_or_module_is_called_after_nothing() {
+fn no_crate_or_module_has_a_meaningless_name() {
     let mut wrong = Vec::new();
     let mut folders = vec![PathBuf::from(CRATES)];
     while let Some(folder) = folders.pop() {

@@ -1,4 +1,4 @@
-//! `scripts/install-packages` with a stand-in for apt: it removes no package and enables no service.
+//! Tests `scripts/install-packages` with a fake apt: it must not remove packages or enable services.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -27,7 +27,7 @@ fn script(path: &Path, text: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Asks for the package `tool`. Returns the output, and the arguments of the installation if there was one.
+/// Requests the package `tool`. Returns the output, and the install arguments if an installation ran.
 fn install(plan: &str, postinst: &str) -> (String, Option<String>) {
     if Command::new("dpkg-deb").arg("--version").output().is_err() {
         stack_testenv::skip("this machine has no dpkg");

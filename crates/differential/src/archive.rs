@@ -36,7 +36,7 @@ pub fn write(entries: &[(&str, u32, u64, Entry<'_>)]) -> io::Result<Vec<u8>> {
     builder.into_inner()
 }
 
-/// A file of any type, without its times.
+/// A file of any type, without timestamps.
 #[derive(Clone)]
 pub struct Node {
     pub kind: EntryType,
@@ -57,7 +57,7 @@ fn absolute(path: &[u8]) -> String {
     path.split('/').filter(|part| !["", "."].contains(part)).flat_map(|part| ["/", part]).collect()
 }
 
-/// Puts a layer, plain or gzip, on a tree. A hard link becomes a copy, as either name may be the first.
+/// Applies a plain or gzip layer to a tree. A hard link becomes a copy, because either name may come first.
 pub fn apply(tree: &mut Tree, layer: &[u8]) -> io::Result<()> {
     let reader: Box<dyn Read> =
         if layer.starts_with(&[0x1f, 0x8b]) { Box::new(flate2::read::GzDecoder::new(layer)) } else { Box::new(layer) };

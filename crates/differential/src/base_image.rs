@@ -1,4 +1,4 @@
-//! The image `base:1` of all cases: busybox, with the links, owners and modes that real distributions have.
+//! The base image `base:1` for all cases: busybox, with the links, owners and modes of a real distribution.
 
 use std::{fs, io};
 

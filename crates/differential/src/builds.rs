@@ -1,4 +1,4 @@
-//! Cases of the builder: a Dockerfile, and edits that are each followed by a rebuild.
+//! Builder test cases: a Dockerfile, and edits that are each followed by a rebuild.
 
 mod context;
 mod execute;
@@ -21,22 +21,22 @@ pub struct Project {
 
 #[derive(Clone)]
 struct Instruction {
-    /// Edits name it, so that they keep their meaning while the case shrinks.
+    /// Edits refer to this id, so they stay valid while the case shrinks.
     id: usize,
     keyword: &'static str,
     flags: Vec<String>,
-    /// Here and in flags, `@CASE@` stands for the name of the run.
+    /// Here and in flags, `@CASE@` is replaced with the name of the run.
     arguments: String,
 }
 
-/// What happens before a build.
+/// A change made before a build.
 #[derive(Clone)]
 enum Edit {
     /// A shell command in the context directory.
     Files(String),
-    /// An option of this build and the later ones.
+    /// An option for this build and all later ones.
     Option(String),
-    /// Takes the place of the instruction with its id.
+    /// Replaces the instruction with the same id.
     Replace(Instruction),
     InsertAfter(usize, Instruction),
     Remove(usize),

@@ -1,4 +1,4 @@
-//! A blocking client of the Docker API. A process of the CLI costs more than most requests do.
+//! A blocking Docker API client. Spawning the CLI costs more than most requests.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-/// For everything that is awaited. Only a hang may reach it, also on an overloaded machine.
+/// Timeout for every wait. Only a hang should reach it, even on an overloaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
 
-/// Repeats `check` until it has a result.
+/// Repeats `check` until it returns a result.
 pub fn poll<T>(what: &str, mut check: impl FnMut() -> io::Result<Option<T>>) -> io::Result<T> {
     let start = Instant::now();
     while start.elapsed() < TIMEOUT {
@@ -22,7 +22,7 @@ pub fn poll<T>(what: &str, mut check: impl FnMut() -> io::Result<Option<T>>) -> 
     Err(io::Error::other(format!("timeout while waiting for {what}")))
 }
 
-/// Percent-encodes a value of a query.
+/// Percent-encodes a query value.
 pub fn escape(text: &str) -> String {
     text.bytes().map(|byte| format!("%{byte:02X}")).collect()
 }
@@ -45,7 +45,7 @@ impl Client {
         self.open(request, "application/x-tar", body)?.finish()
     }
 
-    /// Returns after the head of the response.
+    /// Returns once the response headers have arrived.
     pub fn open(&self, request: &str, content_type: &str, body: &[u8]) -> io::Result<Stream> {
         let mut socket = UnixStream::connect(&self.socket)?;
         socket.set_read_timeout(Some(TIMEOUT))?;
@@ -77,7 +77,7 @@ impl Stream {
     pub fn read_chunk(&mut self, body: &mut Vec<u8>) -> io::Result<bool> {
         if !self.chunked {
             return match self.reader.read_to_end(body) {
-                // A daemon that refuses a request closes the connection without reading its body.
+                // A daemon that rejects a request closes the connection without reading the body.
                 Err(error) if error.kind() != io::ErrorKind::ConnectionReset => Err(error),
                 _ => Ok(false),
             };
@@ -107,7 +107,7 @@ impl Response {
         (200..300).contains(&self.status)
     }
 
-    /// Turns a refusal into an error.
+    /// Turns an error status into an error.
     pub fn success(self) -> io::Result<Self> {
         if self.is_success() { Ok(self) } else { Err(io::Error::other(format!("{} {}", self.status, self.text()))) }
     }
@@ -120,7 +120,7 @@ impl Response {
         Ok(serde_json::from_slice(&self.body)?)
     }
 
-    /// Standard output, then standard error, of logs or an exec. The order between the two is not defined.
+    /// stdout followed by stderr, from logs or an exec. Their interleaving is undefined.
     pub fn output(&self) -> String {
         let (mut stdout, mut stderr, mut rest) = (Vec::new(), Vec::new(), &self.body[..]);
         while let [stream @ (1 | 2), 0, 0, 0, a, b, c, d, tail @ ..] = rest {
@@ -128,7 +128,7 @@ impl Response {
             if *stream == 1 { &mut stdout } else { &mut stderr }.extend_from_slice(frame);
             rest = next;
         }
-        // With a terminal there are no frames.
+        // With a TTY the stream is not multiplexed.
         stdout.extend_from_slice(rest);
         let mut text = String::from_utf8_lossy(&stdout).into_owned();
         text.extend(String::from_utf8_lossy(&stderr).lines().map(|line| format!("stderr={line}\n")));

@@ -1,20 +1,21 @@
-//! Pure. What a daemon showed, as named facts, and the differences between two daemons.
+//! Pure. A daemon's observed behavior as named facts, and the differences between two daemons.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use serde_json::Value;
 
-/// The facts of one step. A key is `ASPECT` or `ASPECT ITEM`, such as `file.mode /etc`. An empty value equals none.
+/// The facts of one step. A key is `ASPECT` or `ASPECT ITEM`, such as `file.mode /etc`. An empty value equals a missing
+/// one.
 #[derive(Default)]
 pub struct Facts {
     values: BTreeMap<String, String>,
-    /// Shown with a difference, and not compared: the words of an error.
+    /// An error message, which is shown with a difference but not compared.
     pub note: String,
 }
 
 impl Facts {
-    /// Values of the same key add up.
+    /// Values for the same key accumulate.
     pub fn add(&mut self, key: impl Into<String>, value: impl fmt::Display) {
         let value = value.to_string();
         self.values.entry(key.into()).and_modify(|all| *all = format!("{all} | {value}")).or_insert(value);
@@ -28,7 +29,8 @@ impl Facts {
         self.values.get(key).map_or("", String::as_str)
     }
 
-    /// A fact for each field. Null, false, 0 and empty lists equal a missing field, as they do for Docker's clients.
+    /// Adds a fact for each field. Null, false, 0 and empty lists equal a missing field, as they do for Docker's
+    /// clients.
     pub fn add_json(&mut self, key: &str, value: &Value) {
         match value {
             Value::Object(fields) => {
@@ -70,7 +72,7 @@ pub struct Difference {
     pub key: String,
     pub ours: String,
     pub docker: String,
-    /// Ours, then that of Docker.
+    /// Ours, then Docker's.
     pub notes: [String; 2],
 }
 
@@ -115,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn empty_fields_are_equal_and_entries_and_order_are_not() {
+    fn empty_fields_are_ignored_but_entries_and_order_are_not() {
         let (mut ours, mut docker) = (Facts::default(), Facts::default());
         ours.add_json("c", &json!({"User": "", "Env": [], "Cmd": ["a", "b"], "Volumes": {"/v": {}}}));
         docker.add_json("c", &json!({"Env": null, "Tty": false, "Cmd": ["b", "a"], "Memory": 1}));

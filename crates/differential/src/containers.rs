@@ -1,4 +1,4 @@
-//! Cases of the engine: commands for one or two containers with random options.
+//! Engine test cases: commands for one or two containers with random options.
 
 mod grammar;
 mod session;
@@ -14,7 +14,7 @@ use crate::random::Random;
 use crate::runner::{Case, Outcome};
 use crate::shrink::without_each;
 
-/// In all its texts, `@CASE@` stands for the name of the run, and `@HOST@` for a directory of the host.
+/// In all its strings, `@CASE@` is replaced with the name of the run and `@HOST@` with a host directory.
 #[derive(Clone)]
 pub struct Sequence {
     commands: Vec<Command>,
@@ -25,31 +25,31 @@ struct Command {
     /// The container is created as `@CASE@-a` or `@CASE@-b`.
     container: char,
     action: Action,
-    /// Fields of the body, as `Path.To.Field=JSON`. Lists and maps of the same field add up.
+    /// Request body fields, as `Path.To.Field=JSON`. Lists and maps for the same field are merged.
     options: Vec<String>,
 }
 
 #[derive(Clone)]
 enum Action {
     Create(Program),
-    /// A method and a path, with `@ID@` for the container. `name` is the command of the CLI.
+    /// A method and a path, with `@ID@` for the container. `name` is the CLI command.
     Request {
         name: &'static str,
         request: String,
     },
-    /// `stop` or `restart`, with a timeout that the program never races with.
+    /// `stop` or `restart`, with a timeout that never races with the program.
     Stop(&'static str),
     Kill(&'static str),
-    /// A script, or else the probe.
+    /// A script, or the probe if `None`.
     Exec(Option<String>),
     CopyIn(String),
     Commit(String),
 }
 
-/// What a container does after it has printed its view from inside.
+/// What a container does after printing its view from inside.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Program {
-    /// Ignores HUP, and ends with an exit code of its own for each other signal.
+    /// Ignores HUP, and exits with a distinct code for each other signal.
     Server,
     IgnoresSignals,
     Exits(u8),
@@ -109,7 +109,7 @@ impl Case for Sequence {
                 outcome.steps += 1;
                 outcome.failed_steps += usize::from(!docker.note.is_empty());
                 let mut differences = compare(&command.to_string(), &ours, &docker);
-                // From here on the daemons have different states, and all else would be a consequence.
+                // The daemons' states have diverged, so any further differences would be consequences.
                 if ours.note.is_empty() != docker.note.is_empty()
                     || ours.get("State.Status") != docker.get("State.Status")
                 {

@@ -1,4 +1,4 @@
-//! Starts stackd and dockerd, each in a network namespace without a link to the outside. They end with the sandbox.
+//! Starts stackd and dockerd, each in an isolated network namespace. They exit with the sandbox.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -10,14 +10,13 @@ use serde_json::json;
 use crate::client::{Client, poll};
 use crate::sandbox;
 
-/// A running daemon.
 pub struct Daemon {
     pub api: Client,
-    /// For its state, and for the files of cases.
+    /// Holds the daemon's state and the files of test cases.
     pub directory: PathBuf,
 }
 
-/// The product and the reference.
+/// The daemon under test and the reference.
 pub struct Daemons {
     pub ours: Daemon,
     pub docker: Daemon,
@@ -30,7 +29,7 @@ impl Daemons {
         let (ours, docker) = (directory.join("stack"), directory.join("docker"));
         fs::create_dir(&ours)?;
         fs::create_dir(&docker)?;
-        // Copies, so that a compilation during a long run does not change what is tested.
+        // Copy the binaries, so that a rebuild during a long run does not change what is tested.
         for name in ["stackd", "stack-shim"] {
             fs::copy(program(programs, name, "cargo build")?, ours.join(name))?;
         }
@@ -50,7 +49,7 @@ impl Daemons {
             "iptables": false,
             "ip6tables": false,
             "userland-proxy": false,
-            // It would make steps run again at random times.
+            // Garbage collection would make steps run again at random times.
             "builder": {"gc": {"enabled": false}},
         });
         fs::write(docker.join("settings"), settings.to_string())?;
@@ -62,7 +61,7 @@ impl Daemons {
         })
     }
 
-    /// Does the same with both daemons at once. Our result is the first.
+    /// Runs an action on both daemons concurrently. Our result comes first.
     pub fn both<T: Send>(&self, action: impl Fn(&Daemon) -> io::Result<T> + Sync) -> io::Result<(T, T)> {
         thread::scope(|scope| {
             let docker = scope.spawn(|| action(&self.docker));
@@ -93,7 +92,7 @@ impl Daemon {
                 "PATH",
                 format!("{beside}:{}:{}:/usr/sbin:/sbin", tools.display(), env::var("PATH").unwrap_or_default()),
             )
-            // Less garbage collection in Docker's programs.
+            // Reduce Go garbage collection in Docker's binaries.
             .env("GOGC", "400")
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
@@ -107,7 +106,7 @@ impl Daemon {
         Ok(daemon)
     }
 
-    /// Fails with the end of the log if the daemon does not answer.
+    /// Fails with the tail of the log if the daemon does not respond.
     pub fn check_alive(&self) -> io::Result<()> {
         let response = self.api.call("GET /_ping").and_then(|response| response.success());
         response.map(drop).map_err(|error| io::Error::other(format!("{error}\n{}", self.log_tail())))

@@ -1,19 +1,19 @@
-//! Pure. The list of deliberate differences from Docker. Every other difference is a fault.
+//! Pure. The list of deliberate differences from Docker. Every other difference is a bug.
 
 use crate::compare::Difference;
 
 struct Deliberate {
-    /// Beginnings of the keys of facts.
+    /// Prefixes of fact keys.
     keys: &'static [&'static str],
-    /// Gets the text of the case, too. Keep it narrow: it hides faults as well.
+    /// Also receives the text of the case. Keep it narrow, because it hides bugs too.
     when: fn(&Difference, &str) -> bool,
     reason: &'static str,
 }
 
 const LIST: &[Deliberate] = &[
-    // Builds. Their keys begin with `build.`, `image.`, `file.`, `run.` and `loaded.`.
-    // The grammar avoids one: `COPY --link` into an existing directory. We link, as Docker with the containerd store does; the
-    // reference has overlay2, which ignores the flag.
+    // Builds. Their keys start with `build.`, `image.`, `file.`, `run.` and `loaded.`. The grammar avoids one
+    // difference: `COPY --link` into an existing directory. We link, as Docker does with the containerd store; the
+    // reference uses overlay2, which ignores the flag.
     Deliberate {
         keys: &["image.history"],
         when: |found, _| found.ours.contains("HEALTHCHECK {Test:") && found.docker.contains("HEALTHCHECK &{"),
@@ -67,7 +67,7 @@ const LIST: &[Deliberate] = &[
     },
     Deliberate {
         keys: &["status.create", "State.Status"],
-        when: |found, _| found.notes[0].contains("would change the host"),
+        when: |found, _| found.notes[0].contains("would affect the host"),
         reason: "a sysctl of a host namespace is refused at the creation, and not only at each start",
     },
     Deliberate {
@@ -310,7 +310,7 @@ fn docker_says(found: &Difference, words: &str) -> bool {
     found.notes[1].contains(words)
 }
 
-/// Whether one line of the case has all these parts.
+/// Whether one line of the case contains all these parts.
 fn has_command(case: &str, parts: &[&str]) -> bool {
     case.lines().any(|line| parts.iter().all(|part| line.contains(part)))
 }
@@ -337,7 +337,7 @@ fn has_duplicate_target(case: &str) -> bool {
     case.lines().any(|line| paths(line).any(|path| paths(line).filter(|other| *other == path).count() > 1))
 }
 
-/// Whether an earlier build of the case had no `SOURCE_DATE_EPOCH`, and that of the difference is the first with one.
+/// Whether the differing build is the first in its case to set `SOURCE_DATE_EPOCH`, after an earlier one without it.
 fn adds_epoch(found: &Difference, case: &str) -> bool {
     let first =
         case.lines().filter(|line| line.contains("$ docker build")).position(|line| line.contains("SOURCE_DATE_EPOCH"));

@@ -1,6 +1,6 @@
-//! Gives generated cases to stackd and to a real dockerd, compares the results, and shrinks each difference.
+//! Runs generated cases against stackd and a real dockerd, compares the results, and shrinks each difference.
 //!
-//! It uses none of our crates: it sees the product as a client does, and can test the programs of any commit.
+//! It uses none of our crates, so it sees the product as a client does and can test the binaries of any commit.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the report is the purpose of this program")]
 
 mod archive;
@@ -31,19 +31,20 @@ enum Kind {
     Containers,
 }
 
-/// Compares stackd with dockerd. Needs root. Exit code 1: there are differences; 2: the comparison could not run.
+/// Compares stackd with dockerd. Needs root. Exits with 1 if there are differences, and with 2 if the comparison could
+/// not run.
 #[derive(Parser)]
 struct Arguments {
-    /// The generator.
+    /// The kind of cases to generate.
     #[arg(long, value_enum, default_value = "all")]
     kind: Kind,
-    /// First seeds, separated by commas.
+    /// Starting seeds, separated by commas.
     #[arg(long, value_delimiter = ',', default_value = "1")]
     seeds: Vec<u64>,
-    /// Number of consecutive seeds from each first seed.
+    /// Number of consecutive seeds to run from each starting seed.
     #[arg(long, default_value_t = 1)]
     count: u64,
-    /// Cases that run at the same time.
+    /// Number of cases to run in parallel.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..))]
     jobs: u8,
     /// Maximum number of runs to shrink one difference.
@@ -52,13 +53,13 @@ struct Arguments {
     /// Prints each case and all its differences.
     #[arg(long)]
     verbose: bool,
-    /// Directory of stackd and stack-shim.
+    /// Directory containing stackd and stack-shim.
     #[arg(long, env = "STACK_PROGRAMS", default_value = "target/debug")]
     programs: PathBuf,
-    /// Directory of dockerd, containerd and docker-buildx.
+    /// Directory containing dockerd, containerd and docker-buildx.
     #[arg(long, env = "DOCKER_PROGRAMS", default_value = "target/clients/new")]
     docker_programs: PathBuf,
-    /// Set when the program runs itself in the sandbox: the directory for all files.
+    /// The directory for all files. Set when the program re-executes itself in the sandbox.
     #[arg(long, hide = true)]
     sandbox: Option<PathBuf>,
 }

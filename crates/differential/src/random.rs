@@ -1,4 +1,4 @@
-//! Pure. SplitMix64: a seed must mean the same case after an update of dependencies, which `rand` does not promise.
+//! Pure. SplitMix64. A seed must produce the same case after a dependency update, which `rand` does not guarantee.
 
 pub struct Random(pub u64);
 
@@ -19,8 +19,8 @@ impl Random {
         choices[self.below(choices.len())]
     }
 
-    /// Picks a template, and replaces each `«a¦b»` in it by one of its alternatives. They may be nested. The marks are
-    /// not ASCII, because shell scripts and JSON use all that are.
+    /// Picks a template and replaces each `«a¦b»` in it with one of its alternatives, which may be nested. The
+    /// delimiters are non-ASCII because shell scripts and JSON use all the ASCII ones.
     pub fn text(&mut self, templates: &[&str]) -> String {
         let mut text = self.pick(templates).to_owned();
         while let Some((before, rest)) = text.rsplit_once('«')

@@ -13,31 +13,31 @@ use crate::deliberate;
 use crate::random::Random;
 use crate::shrink::shrink;
 
-/// Cases between two prunes of the build caches, which slow down as they grow.
+/// Number of cases between prunes of the build caches, which slow down as they grow.
 const BATCH: usize = 50;
-/// Differences that are printed for one group.
+/// Maximum number of differences printed per group.
 const MAX_EXAMPLES: usize = 4;
 
-/// An input for both daemons. `Display` says how to repeat it by hand.
+/// An input for both daemons. `Display` shows how to reproduce it by hand.
 pub trait Case: Display + Sized {
     /// The value of `--kind`.
     const KIND: &str;
 
     fn generate(random: &mut Random) -> Self;
 
-    /// Variants with one part less, those that save most first.
+    /// Variants with one part removed, largest reduction first.
     fn smaller(&self) -> Vec<Self>;
 
-    /// `name` is new for each run. It keeps names and cache entries apart from those of other runs.
+    /// `name` is unique per run, which keeps names and cache entries separate from other runs.
     fn run(&self, daemons: &Daemons, name: &str) -> io::Result<Outcome>;
 }
 
 #[derive(Default)]
 pub struct Outcome {
     pub differences: Vec<Difference>,
-    /// Builds or commands that were compared.
+    /// Number of builds or commands compared.
     pub steps: usize,
-    /// Those of them that failed in Docker. A generator whose cases mostly fail shows little.
+    /// How many of them failed in Docker. A generator whose cases mostly fail tests little.
     pub failed_steps: usize,
 }
 
@@ -52,9 +52,9 @@ pub struct Options {
 struct Report {
     /// For each aspect, the seeds and their differences.
     groups: BTreeMap<String, BTreeMap<u64, Vec<Difference>>>,
-    /// Seeds with a difference that did not come again.
+    /// Seeds whose difference did not reproduce.
     unstable: BTreeSet<u64>,
-    /// The seeds that met each entry of the list of deliberate differences, by its reason.
+    /// The seeds that hit each deliberate difference, keyed by its reason.
     deliberate: BTreeMap<&'static str, BTreeSet<u64>>,
     steps: usize,
     failed_steps: usize,
@@ -73,7 +73,7 @@ struct Runner<'a> {
     report: Mutex<Report>,
 }
 
-/// Returns whether all cases were without an unlisted difference.
+/// Returns true if no case had an unlisted difference.
 pub fn run<C: Case>(daemons: &Daemons, options: &Options) -> io::Result<bool> {
     let runner = Runner { daemons, options, runs: AtomicUsize::new(0), report: Mutex::default() };
     let (start, mut done) = (Instant::now(), 0);
@@ -116,7 +116,7 @@ impl Runner<'_> {
         });
     }
 
-    /// Runs a case, and leaves out its deliberate differences.
+    /// Runs a case and filters out its deliberate differences.
     fn run_once<C: Case>(&self, seed: u64, case: &C) -> Outcome {
         let name = format!("{}{:06}", C::KIND, self.runs.fetch_add(1, Ordering::Relaxed));
         let mut outcome = case.run(self.daemons, &name).unwrap_or_else(|error| Outcome {
@@ -138,7 +138,7 @@ impl Runner<'_> {
         if self.options.verbose {
             println!("seed {seed}:\n{case}{}", lines(differences.iter()));
         }
-        // Docker has races and internal timeouts of its own. A new aspect counts if it differs in three runs.
+        // Docker has its own races and internal timeouts, so a new aspect counts only if it differs in three runs.
         let known: BTreeSet<String> = self.report().groups.keys().cloned().collect();
         for _ in 0..2 {
             if differences.iter().all(|difference| known.contains(difference.aspect())) {

@@ -1,5 +1,5 @@
-//! PID, mount and network namespaces around a run. With their end the kernel removes all daemons, containers, mounts
-//! and interfaces, however the run ended. Only a directory and cgroups are left to remove.
+//! PID, mount and network namespaces around a run. When they end, the kernel removes all daemons, containers, mounts
+//! and interfaces, regardless of how the run ended. Only a directory and cgroups need cleanup.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -13,21 +13,21 @@ use crate::client::poll;
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
-/// The cgroup of all containers of the run that has this directory.
+/// The cgroup for all containers of the run that uses this directory.
 pub fn cgroup(directory: &Path) -> String {
     directory.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Runs this program again in new namespaces, and cleans up after it.
+/// Re-executes this program in new namespaces and cleans up afterwards.
 pub fn run_self() -> io::Result<ExitCode> {
     if !geteuid().is_root() {
         return Err(io::Error::other("the daemons need root: use `make differential` or sudo"));
     }
-    // Not in TMPDIR, which may be too long for the paths of sockets.
+    // Avoid TMPDIR, which may be too long for socket paths.
     let directory = tempfile::Builder::new().prefix("differential").tempdir_in("/var/tmp")?;
     let mut child = Command::new("unshare")
         .args(["--pid", "--kill-child", "--mount-proc", "--net", "--ipc", "--uts"])
-        // The shell stays as process 1, and reaps the orphaned shims.
+        // The shell remains PID 1 and reaps orphaned shims.
         .args(["sh", "-c", "\"$@\"; exit $?", "sh"])
         .arg(env::current_exe()?)
         .args(env::args_os().skip(1))
@@ -50,12 +50,13 @@ pub fn run_self() -> io::Result<ExitCode> {
     Ok(ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(2)))
 }
 
-/// Returns whether the group is gone.
+/// Returns whether the cgroup was removed.
 fn remove_cgroup(group: &Path) -> bool {
     let Ok(entries) = fs::read_dir(group) else { return true };
     for entry in entries.flatten() {
         if entry.file_name() == "freezer.state" {
-            // With version 1, a paused container dies only when it is thawed. A failure shows as a group that stays.
+            // With cgroup v1, a paused container dies only once it is thawed. A failure here shows up as a leftover
+            // cgroup.
             fs::write(entry.path(), "THAWED").ok();
         } else if entry.path().is_dir() {
             remove_cgroup(&entry.path());
@@ -64,9 +65,10 @@ fn remove_cgroup(group: &Path) -> bool {
     fs::remove_dir(group).is_ok()
 }
 
-/// In the namespaces: hides the sockets of the machine's own daemons, and its DNS settings, on which results depend.
+/// Runs inside the namespaces. Hides the sockets of the machine's own daemons, and its DNS settings, which affect
+/// results.
 pub fn prepare(directory: &Path) -> io::Result<()> {
-    // Both daemons sync their file system often. On a disk, each sync would wait for the writes of all other programs.
+    // Use tmpfs, because both daemons sync often and on a disk each sync would wait for other programs' writes.
     mount(Some("tmpfs"), directory, Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;
     let resolv_conf = fs::canonicalize("/etc/resolv.conf")?;
     mount(Some("tmpfs"), "/run", Some("tmpfs"), MsFlags::empty(), Some("mode=755"))?;

@@ -1,4 +1,4 @@
-//! Pure. Makes a failing case smaller.
+//! Pure. Shrinks a failing case.
 
 /// Copies of `case` with one item of a list removed, the last item first.
 pub fn without_each<C: Clone, T>(case: &C, list: impl Fn(&mut C) -> &mut Vec<T>) -> Vec<C> {
@@ -10,9 +10,9 @@ pub fn without_each<C: Clone, T>(case: &C, list: impl Fn(&mut C) -> &mut Vec<T>)
     (0..list(&mut case.clone()).len()).rev().map(without).collect()
 }
 
-/// Takes smaller cases that still fail, until there is none or `max_runs` were tried.
+/// Repeatedly moves to a smaller case that still fails, until there is none or `max_runs` is reached.
 pub fn shrink<C>(mut case: C, max_runs: usize, smaller: impl Fn(&C) -> Vec<C>, mut fails: impl FnMut(&C) -> bool) -> C {
-    // A success does not go back to the first candidate: those before it have just been tried, and runs are slow.
+    // Do not restart from the first candidate after a success: the earlier ones were just tried, and runs are slow.
     let (mut position, mut misses) = (0, 0);
     for _ in 0..max_runs {
         let mut candidates = smaller(&case);
@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_the_failure_needs_stays() {
+    fn shrinking_keeps_only_what_the_failure_needs() {
         let smaller = |case: &Vec<u8>| without_each(case, |case| case);
         let fails = |case: &Vec<u8>| case.contains(&3) && case.contains(&7);
         assert_eq!(shrink((0..10).collect(), 12, smaller, fails), [3, 7]);

@@ -1,4 +1,4 @@
-//! The seeds that continuous integration runs. They take about a minute together.
+//! The seeds that CI runs. Together they take about a minute.
 #![expect(clippy::unwrap_used, reason = "part of the tests")]
 
 use std::path::Path;
@@ -17,7 +17,7 @@ fn equals_docker(kind: &str, count: u32) {
         ));
     }
     let programs = std::env::var_os("STACK_PROGRAMS").unwrap_or_else(|| tester.parent().unwrap().into());
-    // Without shrinking, which could outlast the timeout of the test.
+    // Disable shrinking, which could exceed the test timeout.
     let status = Command::new(tester)
         .args(["--kind", kind, "--count", &count.to_string(), "--jobs", "2", "--shrink", "0"])
         .env("STACK_PROGRAMS", programs)

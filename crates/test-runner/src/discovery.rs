@@ -35,7 +35,7 @@ struct Profile {
     test: bool,
 }
 
-/// `artifacts`: cargo's JSON messages, one in each line.
+/// `artifacts` is a file with cargo's JSON messages, one per line.
 pub fn discover(artifacts: &Path) -> io::Result<Vec<Test>> {
     let messages = fs::read_to_string(artifacts)?;
     // Other messages, and artifacts without an executable, do not have this shape.

@@ -8,14 +8,15 @@ use nix::mount::{MsFlags, mount};
 use nix::sys::signal::SigSet;
 use stack_netlink::Rtnetlink;
 
-/// Not 127.0.0.1, which is another machine for each host of a test.
+/// Not 127.0.0.1, because each test host has its own loopback.
 const ADDRESS: Ipv4Addr = Ipv4Addr::new(198, 19, 255, 53);
 const HEADER_BYTES: usize = 12;
 const RESPONSE: u8 = 0x80;
 const RECURSION_AVAILABLE: u8 = 0x80;
 const NXDOMAIN: u8 = 3;
 
-/// Answers every query with NXDOMAIN until this process ends. It must have its own network and mount namespace.
+/// Answers every query with NXDOMAIN until this process exits. The caller must be in its own network and mount
+/// namespaces.
 pub fn serve(directory: &Path) -> io::Result<()> {
     let netlink = Rtnetlink::open().map_err(io::Error::other)?;
     let loopback = netlink.index_of("lo").map_err(io::Error::other)?;

@@ -1,4 +1,4 @@
-//! Runs the tests of the workspace, each in a process and sandbox of its own. `scripts/test` builds them and calls this.
+//! Runs the workspace's tests, each in its own process and sandbox. `scripts/test` builds them and calls this.
 
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "a command-line program")]
 
@@ -43,7 +43,7 @@ struct Run {
     /// The number of CPUs to plan for [default: all]
     #[arg(long, env = "STACK_TEST_CPUS")]
     cpus: Option<NonZeroUsize>,
-    /// A line for the closing summary, about a step before the tests
+    /// A line about an earlier step to include in the final summary
     #[arg(long)]
     note: Vec<String>,
     /// Run only the tests whose name contains one of these strings
@@ -65,7 +65,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Whether no test failed.
+/// Returns true if no test failed.
 fn run(options: &Run) -> io::Result<bool> {
     let start = Instant::now();
     if options.tier > Tier::Check && !nix::unistd::geteuid().is_root() {

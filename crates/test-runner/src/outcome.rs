@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use stack_testenv::SKIP_MARKER;
 
-/// How the process of a test ended.
+/// How a test process exited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Exit {
     Code(i32),
@@ -40,7 +40,7 @@ impl Outcome {
         }
     }
 
-    /// Exit code 0 is no proof: libtest also returns it if it ran nothing.
+    /// Exit code 0 does not prove a pass: libtest also returns it if it ran nothing.
     fn after_success(output: &str) -> Self {
         let totals = output.lines().rev().find_map(|line| line.strip_prefix("test result: ok. ")).unwrap_or_default();
         if totals.starts_with("1 passed") {

@@ -1,4 +1,4 @@
-//! Pure. The texts of a run.
+//! Pure. Formats the report of a run.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,12 +6,12 @@ use std::time::Duration;
 use crate::outcome::Outcome;
 use crate::rules::Tier;
 
-/// A test that has ended.
+/// The result of a finished test.
 pub struct TestResult {
     pub id: String,
     pub outcome: Outcome,
     pub wall: Duration,
-    /// With all processes that the test started.
+    /// CPU time, including all processes that the test started.
     pub cpu: Duration,
 }
 
@@ -41,7 +41,7 @@ pub fn times(results: &[TestResult]) -> String {
     format!("result\twall\tcpu\ttest\n{}", sorted.into_iter().map(row).collect::<String>())
 }
 
-/// `higher`: the tier of each test that is above the tier of this run.
+/// `higher` has the tier of each test that is above this run's tier.
 pub fn not_run(higher: &[Tier]) -> String {
     let line = |(tier, command)| match higher.iter().filter(|other| **other == tier).count() {
         0 => String::new(),

@@ -8,7 +8,7 @@ use serde::Deserialize;
 pub enum Tier {
     /// No root, no network.
     Check,
-    /// Root, and the programs of the set-up.
+    /// Needs root and the tools from the test setup.
     Test,
     /// Virtual machines, real images, released commits.
     Full,
@@ -18,7 +18,7 @@ pub enum Tier {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rule {
     pub tier: Tier,
-    /// The CPU that the test uses on average, in percent of one.
+    /// The test's average CPU usage, in percent of one core.
     pub cpu: usize,
     pub timeout_seconds: u32,
     /// Whether the test stays in the machine's network namespace.
@@ -57,7 +57,7 @@ impl Rules {
         if unused.is_empty() { Ok(rules) } else { Err(format!("no test starts with {unused:?}: rename or remove it")) }
     }
 
-    /// The longest matching prefix decides.
+    /// The longest matching prefix wins.
     pub fn of(&self, id: &str) -> Rule {
         let longest =
             |group: &Group| group.tests.iter().filter(|prefix| id.starts_with(*prefix)).map(String::len).max();

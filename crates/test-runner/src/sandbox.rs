@@ -1,4 +1,4 @@
-//! Separates a test from the machine and from other tests.
+//! Isolates a test from the machine and from other tests.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt as _;
@@ -26,17 +26,17 @@ pub fn protect_checkout() -> io::Result<()> {
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
     mount(Some(checkout), checkout, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
     let mut flags = MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY;
-    // A remount would clear them.
+    // Preserve the current flags, which a remount would clear.
     let present = statvfs(checkout)?.flags();
     flags.set(MsFlags::MS_NOSUID, present.contains(FsFlags::ST_NOSUID));
     flags.set(MsFlags::MS_NODEV, present.contains(FsFlags::ST_NODEV));
     mount(NONE, checkout, NONE, flags, NONE)?;
-    // The working directory is still on the mount below.
+    // The working directory still refers to the underlying mount, so re-enter it.
     env::set_current_dir(env::current_dir()?)
 }
 
-/// Makes the test run as the user who called sudo, or as root without capabilities. Thus a test of the lowest tier that needs
-/// privileges also fails in `make test`. Only the first case catches one that gives files to root.
+/// Runs the test as the user who invoked sudo, or as root without capabilities, so a lowest-tier test that needs
+/// privileges also fails in `make test`. Only the former catches a test that chowns files to root.
 pub fn drop_privileges(test: &mut Command, directory: &Path) -> io::Result<()> {
     let id = |name| env::var(name).ok()?.parse::<u32>().ok().filter(|id| *id != 0);
     if let Some((user, group)) = id("SUDO_UID").zip(id("SUDO_GID")) {

@@ -1,4 +1,4 @@
-//! Runs tests side by side, as many as their CPU demands allow.
+//! Runs as many tests in parallel as their CPU demands allow.
 
 use std::collections::VecDeque;
 use std::fs::{self, File, Permissions};
@@ -81,14 +81,14 @@ fn run_one(job: &Job, directory: &Path) -> (TestResult, String) {
         }
         Err(error) => (Outcome::Failed(error.to_string()), Duration::ZERO),
     };
-    // What cannot be removed now is tried again with the directory of the run.
+    // Anything left is retried when the run's directory is removed.
     let _ = fs::remove_dir_all(directory);
     (TestResult { id: job.test.id.clone(), outcome, wall: start.elapsed(), cpu }, output)
 }
 
 fn spawn_supervisor(Job { test, rule }: &Job, directory: &Path, log: &Path) -> io::Result<Usage> {
     fs::create_dir(directory)?;
-    // The running program, even if a build has replaced its file.
+    // Re-execute this binary, even if a build has replaced its file.
     let mut command = Command::new("/proc/self/exe");
     command.args(["supervise", "--timeout", &rule.timeout_seconds.to_string(), "--directory"]).arg(directory);
     command.args((rule.tier > Tier::Check).then_some("--root")).args(rule.network.then_some("--network"));

@@ -1,4 +1,5 @@
-//! The parent process of one test. It enforces the timeout, and as a subreaper it ends every process that the test leaves.
+//! The parent process of one test. It enforces the timeout and, as a subreaper, kills every process that the test
+//! leaves behind.
 
 use std::ffi::OsString;
 use std::os::fd::AsFd as _;
@@ -20,7 +21,7 @@ use serde::{Deserialize, Serialize};
 use crate::outcome::Exit;
 use crate::{dns, sandbox};
 
-/// After a kill, the watchdogs of a test's clusters have this long to remove them.
+/// How long the watchdogs of a killed test have to remove its clusters.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Set by SIGINT, SIGTERM and SIGHUP.
@@ -56,7 +57,7 @@ extern "C" fn on_signal(signal: i32) {
 }
 
 pub fn catch_interrupts() -> io::Result<()> {
-    // Without SA_RESTART, so that a signal ends `waitpid`.
+    // No SA_RESTART, so that a signal interrupts `waitpid`.
     let action = SigAction::new(SigHandler::Handler(on_signal), SaFlags::empty(), SigSet::empty());
     for signal in [Signal::SIGINT, Signal::SIGTERM, Signal::SIGHUP, Signal::SIGALRM] {
         // SAFETY: the handler only stores to an atomic.
@@ -103,7 +104,7 @@ fn sandboxed(options: &Options) -> io::Result<Command> {
         }
         test.env("HOME", &options.directory).env("INSTA_UPDATE", "no");
     } else if geteuid().is_root() {
-        // Root of an unprivileged container may not, and can still run this tier.
+        // This fails for root in an unprivileged container, which can still run this tier.
         let _ = sandbox::isolate_network();
         sandbox::drop_privileges(&mut test, &options.directory)?;
     }
@@ -122,14 +123,14 @@ fn wait_for(test: Pid) -> io::Result<Exit> {
         match waitpid(None, None) {
             Ok(WaitStatus::Exited(pid, code)) if pid == test => return Ok(Exit::Code(code)),
             Ok(WaitStatus::Signaled(pid, signal, _)) if pid == test => return Ok(Exit::Signal(signal as i32)),
-            // EINVAL: an orphan ended by a real-time signal, which nix cannot name.
+            // EINVAL: an orphan was killed by a real-time signal, which nix cannot represent.
             Ok(_) | Err(Errno::EINTR | Errno::EINVAL) => {}
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Whether all children ended in time. `while_some_run` is repeated until then.
+/// Returns whether all children exited in time. Calls `while_some_run` repeatedly until then.
 fn reap_all(while_some_run: impl Fn()) -> bool {
     let deadline = Instant::now() + CLEANUP_TIMEOUT;
     while Instant::now() < deadline {

@@ -1,4 +1,4 @@
-//! What a test that runs as root can do to the machine.
+//! Checks that the sandbox protects the machine from tests that run as root.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
 
@@ -7,7 +7,7 @@ use std::process::Command;
 
 use serde_json::{Value, json};
 
-/// Runs a shell script as a test: how it ended, and its output.
+/// Runs a shell script as a test, and returns its exit status and output.
 fn supervise(timeout_seconds: &str, script: &str) -> (Value, String) {
     let directory = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_stack-test-runner"));

@@ -22,13 +22,14 @@ pub fn repository() -> &'static Path {
     manifest.ancestors().nth(2).unwrap_or(manifest)
 }
 
-/// The directory that the set-up scripts of the tests fill.
+/// The directory that the test setup scripts populate.
 #[must_use]
 pub fn tools() -> PathBuf {
     repository().join("target/clients")
 }
 
-/// A file or directory below [`tools`]. Skips the test if it is missing, with the reason that the set-up left beside it.
+/// A file or directory under [`tools`]. If it is missing, skips the test with the reason that the setup recorded next
+/// to it.
 #[must_use]
 #[track_caller]
 pub fn tool(name: &str) -> PathBuf {
@@ -42,7 +43,7 @@ pub fn tool(name: &str) -> PathBuf {
     path
 }
 
-/// A command for a program that the set-up unpacks instead of installing it. Skips the test if it is missing.
+/// A command for a program that the setup unpacks instead of installing. Skips the test if it is missing.
 #[must_use]
 #[track_caller]
 pub fn command(program: &str) -> Command {

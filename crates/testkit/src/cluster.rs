@@ -1,5 +1,5 @@
-//! A cluster without agents for tests of the planner. Hosts follow their assignments at once on request
-//! ([`Cluster::hosts_obey`]), and time passes only on request.
+//! A cluster without agents, for planner tests. Hosts follow their assignments instantly on [`Cluster::hosts_obey`],
+//! and time advances only on request.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -18,13 +18,13 @@ use crate::specs;
 
 /// One GiB, in bytes.
 pub const GIB: u64 = 1 << 30;
-/// More rounds than anything takes that comes to rest.
+/// An upper bound on the rounds needed to converge.
 const ROUNDS: usize = 500;
 
 /// The state, a clock and a counter for ids.
 #[derive(Debug, Clone)]
 pub struct Cluster {
-    /// What the controllers agree on.
+    /// The replicated state.
     pub state: State,
     /// The leader's clock.
     pub now: Timestamp,
@@ -38,11 +38,11 @@ pub const fn node(number: u64) -> NodeId {
 }
 
 impl Cluster {
-    /// A new cluster of so many nodes that are ready: `node-1` and so on, 4 processors and 8 GiB each, all workers but
-    /// the first.
+    /// Creates a cluster of `count` ready nodes named `node-1` and so on, with 4 CPUs and 8 GiB each. All but the first
+    /// are workers.
     ///
     /// # Panics
-    /// An entry is refused: a defect of the planner.
+    /// Panics if the planner rejects an entry.
     #[must_use]
     pub fn of_nodes(count: u64) -> Self {
         let mut cluster = Self { state: State::default(), now: Timestamp(1_000_000), drawn: 0 };
@@ -64,10 +64,10 @@ impl Cluster {
         cluster
     }
 
-    /// Another node joins and is ready.
+    /// Adds a ready node.
     ///
     /// # Panics
-    /// It may not: a defect of the planner.
+    /// Panics if the planner rejects the join.
     pub fn join(&mut self, number: u64, cpu_millis: u64, memory_bytes: u64) {
         self.must(Command::AddNode {
             id: node(number),
@@ -87,50 +87,47 @@ impl Cluster {
         self.set_readiness(number, Readiness::Ready);
     }
 
-    /// One entry of the log.
-    ///
-    /// # Errors
-    /// The state machine refuses it.
+    /// Applies one log entry.
     #[allow(clippy::result_large_err, reason = "it is the state machine's own answer")]
     pub fn apply(&mut self, command: Command) -> Result<Applied, Rejected> {
         let entry = Entry::new(self.state.revision + 1, self.now);
         apply(&mut self.state, entry, command)
     }
 
-    /// One entry that may not be refused.
+    /// Applies an entry that must succeed.
     ///
     /// # Panics
-    /// It is.
+    /// Panics if it is rejected.
     pub fn must(&mut self, command: Command) -> Applied {
         let kind = command.kind();
         self.apply(command).unwrap_or_else(|rejected| panic!("`{kind}` was refused: {rejected}"))
     }
 
-    /// A deploy that may not be refused.
+    /// Applies a deploy that must succeed.
     pub fn deploy(&mut self, spec: StackSpec) -> Applied {
         self.must(Command::PutStack { spec: Box::new(spec), expected_revision: None, contents: Default::default() })
     }
 
-    /// A deploy that is refused.
+    /// Applies a deploy that must be rejected.
     ///
     /// # Panics
-    /// It is not.
+    /// Panics if it is accepted.
     pub fn refused(&mut self, spec: StackSpec) -> Rejected {
         self.apply(Command::PutStack { spec: Box::new(spec), expected_revision: None, contents: Default::default() })
             .expect_err("this deploy should be refused")
     }
 
-    /// A service gets another number of tasks.
+    /// Sets a service's replica count.
     pub fn scale(&mut self, service: &str, replicas: u32) -> Applied {
         self.must(Command::Scale { replicas: BTreeMap::from([(specs::key(service), replicas)]) })
     }
 
-    /// The liveness watch saw a node come or go.
+    /// Marks a node up or down, as the liveness monitor would.
     pub fn set_readiness(&mut self, number: u64, readiness: Readiness) {
         self.must(Command::SetReadiness { nodes: BTreeMap::from([(node(number), readiness)]) });
     }
 
-    /// The user drains or activates a node.
+    /// Drains or activates a node.
     pub fn set_availability(&mut self, number: u64, availability: Availability) {
         let labels = BTreeMap::new();
         self.must(Command::UpdateNode {
@@ -141,18 +138,18 @@ impl Cluster {
         });
     }
 
-    /// The user labels a node.
+    /// Sets a node label.
     pub fn label(&mut self, number: u64, key: &str, value: &str) {
         let labels = BTreeMap::from([(key.to_owned(), Some(value.to_owned()))]);
         self.must(Command::UpdateNode { id: node(number), availability: None, labels, expected_revision: None });
     }
 
-    /// Time passes.
+    /// Advances the clock.
     pub fn pass(&mut self, milliseconds: u64) {
         self.now = self.now + Milliseconds(milliseconds);
     }
 
-    /// What the leader would decide now.
+    /// Computes the leader's plan without committing it.
     #[must_use]
     pub fn plan(&self) -> Plan {
         let mut drawn = self.drawn;
@@ -163,10 +160,10 @@ impl Cluster {
         plan(&self.state, self.now, &mut Ids(&mut draw))
     }
 
-    /// One plan is made and committed.
+    /// Computes and commits one plan.
     ///
     /// # Panics
-    /// It does not fit the state that it was made from.
+    /// Panics if the plan does not apply to the state it was computed from.
     pub fn turn(&mut self) -> Plan {
         let decided = self.plan();
         self.drawn += u128::try_from(decided.changes.len()).unwrap_or(u128::MAX);
@@ -177,10 +174,10 @@ impl Cluster {
         decided
     }
 
-    /// Plans are made and committed until there is nothing left to decide.
+    /// Computes and commits plans until one is empty.
     ///
     /// # Panics
-    /// There always is.
+    /// Panics if planning does not converge.
     pub fn decide(&mut self) -> Plan {
         for _ in 0..ROUNDS {
             let decided = self.turn();
@@ -191,8 +188,8 @@ impl Cluster {
         panic!("the planner does not come to rest: {:?}", self.plan().changes)
     }
 
-    /// Every node that is ready says that it sends draining tasks nothing new, and does and reports what it is told: what should run runs and is ready, what should end
-    /// has ended. Answers whether that was news.
+    /// Every ready node acknowledges draining tasks, follows its assignment and reports the result: tasks that should
+    /// run are ready, and the others have stopped. Returns whether the state changed.
     pub fn hosts_obey(&mut self) -> bool {
         let revision = self.state.revision;
         let nodes: Vec<NodeId> = self.state.nodes.keys().copied().collect();
@@ -231,10 +228,10 @@ impl Cluster {
         self.must(Command::Report { reports: reports.into_values().collect() }).changed || any
     }
 
-    /// Everything that can happen without time passing has happened.
+    /// Runs until nothing more can happen without advancing the clock.
     ///
     /// # Panics
-    /// It never ends.
+    /// Panics if the cluster does not converge.
     pub fn settle(&mut self) -> Plan {
         for _ in 0..ROUNDS {
             let rest = self.decide();
@@ -245,10 +242,10 @@ impl Cluster {
         panic!("the cluster does not come to rest: {:?}", self.plan().changes)
     }
 
-    /// As [`settle`](Self::settle), and whenever only time is waited for, it passes.
+    /// Like [`settle`](Self::settle), but also advances the clock to each wake-up time.
     ///
     /// # Panics
-    /// It never ends.
+    /// Panics if the cluster does not converge.
     pub fn settle_over_time(&mut self) {
         for _ in 0..ROUNDS {
             match self.settle().wake_at {
@@ -259,7 +256,7 @@ impl Cluster {
         panic!("the cluster waits for ever")
     }
 
-    /// A node says something of one task.
+    /// Reports a status change of one task from its node.
     pub fn say(&mut self, task: TaskId, change: impl FnOnce(&mut TaskStatus)) -> Applied {
         let found = self.state.tasks.get(&task).cloned();
         let Some(found) = found else { return Applied::default() };
@@ -269,7 +266,7 @@ impl Cluster {
         self.must(Command::Report { reports: vec![Report { inventory: None, node: found.node, generation: 0, tasks }] })
     }
 
-    /// A task comes to a phase.
+    /// Reports that a task has reached a phase.
     pub fn say_phase(&mut self, task: TaskId, phase: Phase, message: &str) {
         self.say(task, |status| {
             status.phase = phase;
@@ -278,19 +275,19 @@ impl Cluster {
         });
     }
 
-    /// The service.
+    /// Looks up a service.
     ///
     /// # Panics
-    /// There is none.
+    /// Panics if it does not exist.
     #[must_use]
     pub fn service(&self, service: &str) -> &Service {
         self.state.services.get(&specs::key(service)).unwrap_or_else(|| panic!("there is no service {service}"))
     }
 
-    /// How the service stands.
+    /// The status of a service.
     ///
     /// # Panics
-    /// There is none.
+    /// Panics if it does not exist.
     #[must_use]
     pub fn status(&self, service: &str) -> ServiceStatus {
         service_status(&self.state, &specs::key(service)).unwrap_or_else(|| panic!("there is no service {service}"))
@@ -305,7 +302,7 @@ impl Cluster {
         tasks
     }
 
-    /// How many tasks that should run each node has of a service: `[2, 1, 1]` for the nodes 1, 2 and 3.
+    /// The number of a service's active tasks per node, such as `[2, 1, 1]` for nodes 1, 2 and 3.
     #[must_use]
     pub fn spread(&self, service: &str) -> Vec<usize> {
         let tasks = self.active(service);
@@ -318,13 +315,13 @@ impl Cluster {
         self.status(service).ready
     }
 
-    /// Why slots of the service have no place; empty: all have one.
+    /// Why slots of the service cannot be scheduled. Empty if all are scheduled.
     #[must_use]
     pub fn unplaced(&self, service: &str) -> String {
         self.service(service).unplaced.as_ref().map_or_else(String::new, |unplaced| unplaced.reason.clone())
     }
 
-    /// Whether tasks of a service run, and all have this image.
+    /// Whether a service has running tasks and all of them use this image.
     #[must_use]
     pub fn all_run_image(&self, service: &str, image: &str) -> bool {
         let tasks = self.active(service);

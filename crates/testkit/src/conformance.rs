@@ -9,28 +9,28 @@ use std::time::{Duration, Instant};
 use stack_agent::{Host, ObservedContainer, ObservedState, Step};
 use stack_model::{AssignedTask, DesiredState, ServiceKey, Slot, TaskId, TaskSpec};
 
-/// How long the suite waits for something to be so.
+/// Timeout for each condition that the suite waits for.
 const DEADLINE: Duration = Duration::from_secs(60);
 
 /// What the suite runs. The host must be able to get the image of `serves` and of `ends`.
 #[derive(Debug, Clone)]
 pub struct Workload {
-    /// Runs until it is stopped, and ends by itself within its grace period when it is asked to.
+    /// Runs until it is stopped, and exits within its grace period when signalled.
     pub serves: TaskSpec,
-    /// Ends by itself with [`ends_with`](Self::ends_with), soon after it was started.
+    /// Exits with [`ends_with`](Self::ends_with) soon after it starts.
     pub ends: TaskSpec,
     /// The exit code of `ends`.
     pub ends_with: i32,
-    /// Names an image that nobody has.
+    /// References an image that does not exist.
     pub missing: TaskSpec,
-    /// Ends the container of this task as a crash would, where the host does not do so by itself.
+    /// Simulates a crash of this task's container, for hosts whose containers do not exit on their own.
     pub crash: fn(TaskId),
 }
 
-/// Runs the suite. The host must be empty, and is empty afterwards.
+/// Runs the suite. The host must be empty, and is left empty.
 ///
 /// # Panics
-/// The host does not do what the agent relies on: the message says what.
+/// Panics if the host violates a guarantee that the agent relies on.
 pub async fn conformance<H: Host>(host: &H, workload: &Workload) {
     assert!(host.observe().await.containers.is_empty(), "the suite needs an empty host");
     serves_until_it_is_stopped(host, &workload.serves).await;
@@ -58,7 +58,7 @@ async fn container<H: Host>(host: &H, task: TaskId) -> Option<ObservedContainer>
     host.observe().await.containers.remove(&task)
 }
 
-/// Looks until `found` answers something.
+/// Polls until `found` returns `Some`.
 async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut found: impl FnMut() -> F) -> T {
     let begun = Instant::now();
     loop {

@@ -1,17 +1,16 @@
 //! Pure. Random numbers from a seed, identical with every compiler and library version, so failing seeds can be kept as tests.
 
-/// Rolls from a seed. The generator is SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
+/// A seeded PRNG: SplitMix64 (Steele, Lea, Flood: "Fast splittable pseudorandom number generators").
 #[derive(Debug, Clone)]
 pub struct Dice(u64);
 
 impl Dice {
-    /// Begins at `seed`.
     #[must_use]
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// 64 even bits.
+    /// 64 uniformly distributed bits.
     pub const fn roll(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mixed = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -19,22 +18,22 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0 to `limit - 1`; 0 where `limit` is 0.
+    /// A number in `0..limit`, or 0 if `limit` is 0.
     pub const fn below(&mut self, limit: u64) -> u64 {
         if limit == 0 { 0 } else { self.roll() % limit }
     }
 
-    /// From `least` to `most`, both included.
+    /// A number in `least..=most`.
     pub const fn between(&mut self, least: u64, most: u64) -> u64 {
         least + self.below(most.saturating_sub(least).saturating_add(1))
     }
 
-    /// True so many times in a hundred.
+    /// Returns true with the given probability in percent.
     pub const fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// One of several; `None` of none.
+    /// A random element, or `None` if the slice is empty.
     pub fn pick<'a, T>(&mut self, of: &'a [T]) -> Option<&'a T> {
         let index = self.below(u64::try_from(of.len()).unwrap_or(u64::MAX));
         of.get(usize::try_from(index).unwrap_or(0))

@@ -1,5 +1,5 @@
-//! A host in memory. It executes steps at once and reports their duration. The commands of its containers determine their
-//! behaviour (see [`Behaviour`]); the owner of the clock plays it.
+//! An in-memory host. It executes steps instantly and reports their duration. A container's command determines its
+//! [`Behaviour`], which the owner of the clock simulates.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -9,25 +9,24 @@ use stack_model::inventory::{Inventory, StandbyCopy, VolumeIdentity};
 use stack_model::spec::PublishMode;
 use stack_model::{AssignedTask, Health, Milliseconds, ServiceKey, TaskId, Timestamp};
 
-/// What a container does once it runs, by the first word of its command.
+/// What a running container does, selected by the first word of its command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Behaviour {
     /// Anything else: it runs until it is stopped.
     Serve,
-    /// `exit CODE MILLISECONDS`: it ends so long after each start.
+    /// `exit CODE MILLISECONDS`: exits this long after each start.
     Exit(i32, Milliseconds),
-    /// `sicken MILLISECONDS`: its health check fails so long after each start.
+    /// `sicken MILLISECONDS`: fails its health check this long after each start.
     Sicken(Milliseconds),
-    /// `linger MILLISECONDS`: it takes so long to stop.
+    /// `linger MILLISECONDS`: takes this long to stop.
     Linger(Milliseconds),
     /// `reject`: its host can never run it.
     Reject,
-    /// `unpullable`: its image cannot be had for the time being.
+    /// `unpullable`: pulling its image fails with a transient error.
     Unpullable,
 }
 
 impl Behaviour {
-    /// Of a task.
     #[must_use]
     pub fn of(assigned: &AssignedTask) -> Self {
         let words: Vec<&str> = assigned.spec.container.command.iter().flatten().map(String::as_str).collect();
@@ -43,14 +42,14 @@ impl Behaviour {
     }
 }
 
-/// What is wrong with the host itself.
+/// Faults injected into the host.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Trouble {
-    /// No image can be had.
+    /// Every image pull fails.
     pub registry_is_down: bool,
-    /// Nothing can be made.
+    /// Creating anything fails.
     pub disk_is_full: bool,
-    /// Every container is refused for good.
+    /// Every container is permanently rejected.
     pub rejects_everything: bool,
 }
 
@@ -59,14 +58,14 @@ struct Container {
     id: String,
     assigned: AssignedTask,
     state: ObservedState,
-    /// How often it was started: tells one life of it from the next.
+    /// The start count, which identifies the container's incarnation.
     starts: u64,
 }
 
 /// A named volume.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct FakeVolume {
-    /// As it is reported.
+    /// The identity reported to the controllers.
     pub identity: VolumeIdentity,
     /// Its data: the number of rows.
     pub rows: u64,
@@ -75,14 +74,13 @@ pub struct FakeVolume {
 /// A complete standby copy.
 #[derive(Debug, Clone, Default)]
 pub struct FakeStandby {
-    /// By name.
     pub volumes: BTreeMap<String, FakeVolume>,
     /// The time of its last round.
     pub taken_at: Timestamp,
 }
 
 impl FakeStandby {
-    /// As it is reported.
+    /// The copy as reported to the controllers.
     #[must_use]
     pub fn reported(&self) -> StandbyCopy {
         let volumes = self.volumes.iter().map(|(name, volume)| (name.clone(), volume.identity.clone()));
@@ -90,19 +88,16 @@ impl FakeStandby {
     }
 }
 
-/// A host in memory.
+/// An in-memory host.
 #[derive(Debug, Clone, Default)]
 pub struct FakeHost {
     containers: BTreeMap<TaskId, Container>,
     images: BTreeSet<String>,
     made: u32,
-    /// By name.
     pub volumes: BTreeMap<String, FakeVolume>,
     /// See [`Inventory::removed`].
     pub removed: BTreeSet<String>,
-    /// By name.
     pub standbys: BTreeMap<String, FakeStandby>,
-    /// The trouble.
     pub trouble: Trouble,
 }
 
@@ -126,7 +121,7 @@ fn volume_names(assigned: &AssignedTask) -> impl Iterator<Item = String> {
 }
 
 impl FakeHost {
-    /// Everything on it.
+    /// A snapshot of the host's state.
     #[must_use]
     pub fn observe(&self) -> Observed {
         let containers = self.containers.iter().map(|(task, container)| {
@@ -151,13 +146,13 @@ impl FakeHost {
         Inventory { volumes: volumes.collect(), removed: self.removed.clone(), standbys }
     }
 
-    /// Whether any container has a volume, also one that has ended.
+    /// Whether any container, running or exited, uses a volume.
     #[must_use]
     pub fn is_in_use(&self, name: &str) -> bool {
         self.containers.values().any(|container| volume_names(&container.assigned).any(|other| other == name))
     }
 
-    /// Creates the missing volumes of a task, and raises their generations.
+    /// Creates a task's missing volumes and increments their generations.
     fn claim_volumes(&mut self, task: TaskId, assigned: &AssignedTask) {
         let claimed = stack_agent::claimed_volumes(assigned);
         for name in volume_names(assigned) {
@@ -188,7 +183,7 @@ impl FakeHost {
         self.containers.values().filter(running).map(|container| &container.assigned)
     }
 
-    /// Which life of the task's container this is, and what it is going to do; `None`: it does not run.
+    /// The incarnation and behaviour of the task's container, or `None` if it is not running.
     #[must_use]
     pub fn life(&self, task: TaskId) -> Option<(u64, Behaviour, bool)> {
         let container = self.containers.get(&task)?;
@@ -196,7 +191,7 @@ impl FakeHost {
         Some((container.starts, Behaviour::of(&container.assigned), health.is_some()))
     }
 
-    /// How long a step takes at least; a stop by the container's behaviour.
+    /// The minimum duration of a step. For a stop, it depends on the container's behaviour.
     #[must_use]
     pub fn least_time(&self, step: &Step) -> Milliseconds {
         match step {
@@ -214,10 +209,7 @@ impl FakeHost {
         }
     }
 
-    /// Carries out a step.
-    ///
-    /// # Errors
-    /// The step cannot be done: as a real host would say.
+    /// Executes a step, failing as a real host would.
     pub fn perform(&mut self, step: &Step, now: Timestamp) -> Result<(), StepFailure> {
         let later = |message: String| Err(StepFailure { message, may_heal: true });
         let never = |message: String| Err(StepFailure { message, may_heal: false });
@@ -293,7 +285,8 @@ impl FakeHost {
         Ok(())
     }
 
-    /// A port that a running container keeps from this one: tasks of one service share theirs unless each owns it.
+    /// A port of this task that a running container already holds. Tasks of one service share their ports unless those
+    /// are exclusive.
     fn taken_port(&self, task: TaskId, assigned: &AssignedTask) -> Option<u16> {
         let others = self
             .containers
@@ -312,7 +305,7 @@ impl FakeHost {
             .and_then(|(_, port)| port.published)
     }
 
-    /// The container's first process ends, if it is still in this life. Answers whether it was.
+    /// Exits the container's main process if it is still in this incarnation. Returns whether it was.
     pub fn end(&mut self, task: TaskId, life: u64, code: i32, now: Timestamp) -> bool {
         let Some(container) = self.containers.get_mut(&task).filter(|container| container.starts == life) else {
             return false;
@@ -323,7 +316,7 @@ impl FakeHost {
         true
     }
 
-    /// Its health check comes to a verdict, if it is still in this life. Answers whether it was.
+    /// Sets the container's health if it is still in this incarnation. Returns whether it was.
     pub fn set_health(&mut self, task: TaskId, life: u64, verdict: Health) -> bool {
         let Some(container) = self.containers.get_mut(&task).filter(|container| container.starts == life) else {
             return false;
@@ -337,7 +330,7 @@ impl FakeHost {
         }
     }
 
-    /// The host dies: every process ends, the disk stays.
+    /// Simulates a power cut: all processes exit and the disk is preserved.
     pub fn lose_power(&mut self, now: Timestamp) {
         let lives: Vec<(TaskId, u64)> =
             self.containers.iter().map(|(task, container)| (*task, container.starts)).collect();
@@ -352,7 +345,6 @@ impl FakeHost {
 pub struct SharedFakeHost(Mutex<FakeHost>);
 
 impl SharedFakeHost {
-    /// The host within.
     pub fn lock(&self) -> MutexGuard<'_, FakeHost> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -363,7 +355,7 @@ impl Host for SharedFakeHost {
         self.lock().observe()
     }
 
-    // It removes no volumes by itself.
+    // The fake host never prunes volumes.
     fn keep_volumes(&self, _names: &BTreeSet<String>) {}
 
     async fn execute(&self, step: &Step) -> Result<(), StepFailure> {

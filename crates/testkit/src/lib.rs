@@ -1,9 +1,10 @@
 //! Test support.
 //!
-//! Without clocks, threads or disks: [`specs`] builds specifications, [`cluster`] drives the planner, [`lone_agent`] an agent,
-//! [`fake_host`] is a host in memory, and [`simulation`] runs whole clusters from a seed.
+//! Without clocks, threads or disks: [`specs`] builds specifications, [`cluster`] drives the planner, [`lone_agent`]
+//! drives an agent, [`fake_host`] is an in-memory host, and [`simulation`] runs whole clusters from a seed.
 //!
-//! With the real programs: [`namespaced`] clusters on one machine, a [`registry`], and the [`root`] of an image.
+//! With the real binaries: [`namespaced`] clusters on one machine, a [`registry`], and the [`root`] filesystem of an
+//! image.
 
 #![allow(clippy::result_large_err, reason = "a refused command is looked at once, in a test")]
 #![allow(

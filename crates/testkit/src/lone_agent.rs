@@ -1,4 +1,4 @@
-//! One agent with a simulated host for tests. Steps are executed at once, and time passes only on request.
+//! One agent with a simulated host, for tests. Steps execute instantly, and time advances only on request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,21 +14,19 @@ use crate::fake_host::FakeHost;
 use crate::simulation::check_pass;
 use crate::specs::{Service, key};
 
-/// More passes than anything takes that comes to rest.
+/// An upper bound on the passes needed to converge.
 const PASSES: usize = 200;
 
 /// The agent, its host and its clock.
 #[derive(Debug, Clone)]
 pub struct LoneAgent {
-    /// What it works on.
     pub host: FakeHost,
-    /// What it was told last.
+    /// The latest assignment.
     pub want: Assignment,
-    /// What it remembers.
+    /// The agent's persisted state.
     pub memory: Memory,
-    /// Its clock.
     pub now: Timestamp,
-    /// Nothing is started before, as after a boot.
+    /// No task is started before this time, as after a boot.
     pub start_not_before: Option<Timestamp>,
     pulled: BTreeSet<TaskId>,
     last: Option<Pass>,
@@ -62,7 +60,7 @@ pub const fn task(number: u64) -> TaskId {
     TaskId::from_bits(number as u128) // a widening that `From` cannot do in a constant function
 }
 
-/// What a task of the service runs.
+/// The task spec of a service.
 #[must_use]
 pub fn task_spec(service: Service) -> TaskSpec {
     let spec = service.spec();
@@ -79,12 +77,12 @@ pub fn task_spec(service: Service) -> TaskSpec {
 }
 
 impl LoneAgent {
-    /// It is told to run a task.
+    /// Assigns a task to the agent.
     pub fn assign(&mut self, number: u64, service: Service) {
         self.assign_of("app/web", number, service);
     }
 
-    /// It is told to run a task of this service.
+    /// Assigns a task of the named service.
     pub fn assign_of(&mut self, of: &str, number: u64, service: Service) {
         self.want.generation += 1;
         let assigned = AssignedTask {
@@ -100,7 +98,7 @@ impl LoneAgent {
         self.want.tasks.insert(task(number), assigned);
     }
 
-    /// It is told that a task should end.
+    /// Marks a task to be stopped.
     pub fn stop(&mut self, number: u64) {
         self.want.generation += 1;
         if let Some(assigned) = self.want.tasks.get_mut(&task(number)) {
@@ -108,16 +106,16 @@ impl LoneAgent {
         }
     }
 
-    /// A task leaves its assignment.
+    /// Removes a task from the assignment.
     pub fn drop_task(&mut self, number: u64) {
         self.want.generation += 1;
         self.want.tasks.remove(&task(number));
     }
 
-    /// One pass, and its steps carried out. Answers what it did: `start 1`, `stop 2`.
+    /// Runs one pass and executes its steps. Returns them as strings such as `start 1`, `stop 2`.
     ///
     /// # Panics
-    /// The pass breaks a rule.
+    /// Panics if the pass violates an invariant.
     pub fn turn(&mut self) -> Vec<String> {
         self.pulled.retain(|task| self.want.tasks.contains_key(task));
         let have = self.host.observe();
@@ -148,10 +146,10 @@ impl LoneAgent {
         done
     }
 
-    /// Passes until there is nothing to do now. Answers all that was done.
+    /// Runs passes until there is nothing to do. Returns all executed steps.
     ///
     /// # Panics
-    /// There always is something to do.
+    /// Panics if the agent does not converge.
     pub fn settle(&mut self) -> Vec<String> {
         let mut done = Vec::new();
         for _ in 0..PASSES {
@@ -164,25 +162,25 @@ impl LoneAgent {
         panic!("the agent does not come to rest: {done:?}")
     }
 
-    /// How long until it wants to look again; `None`: time alone changes nothing.
+    /// The time until the next wake-up, or `None` if no timer is pending.
     #[must_use]
     pub fn sleeps(&self) -> Option<u64> {
         self.last.as_ref().and_then(|pass| pass.wake_at).map(|at| at.since(self.now).0)
     }
 
-    /// Time passes.
+    /// Advances the clock.
     pub fn pass_time(&mut self, milliseconds: u64) {
         self.now = self.now + Milliseconds(milliseconds);
     }
 
-    /// A container's process ends by itself.
+    /// Makes a container's process exit.
     pub fn end(&mut self, number: u64, code: i32) {
         if let Some((life, _, _)) = self.host.life(task(number)) {
             self.host.end(task(number), life, code, self.now);
         }
     }
 
-    /// A container's health check comes to a verdict.
+    /// Sets the result of a container's health check.
     pub fn verdict(&mut self, number: u64, health: Health) {
         if let Some((life, _, _)) = self.host.life(task(number)) {
             self.host.set_health(task(number), life, health);
@@ -195,20 +193,20 @@ impl LoneAgent {
         self.host.life(task(number)).is_some()
     }
 
-    /// What it last reported of a task.
+    /// The last reported status of a task.
     ///
     /// # Panics
-    /// Nothing.
+    /// Panics if none was reported.
     #[must_use]
     pub fn says(&self, number: u64) -> TaskStatus {
         let report = self.last.as_ref().map(|pass| &pass.report);
         report.and_then(|report| report.tasks.get(&task(number))).cloned().expect("the task was reported")
     }
 
-    /// The agent's process ends and starts again, with what its disk has.
+    /// Restarts the agent from its persisted state.
     ///
     /// # Panics
-    /// What it wrote does not read back.
+    /// Panics if that state cannot be read back.
     pub fn restart(&mut self) {
         let written = serde_json::to_string(&(&self.want, &self.memory)).expect("the ledger can be written");
         (self.want, self.memory) = serde_json::from_str(&written).expect("the ledger reads back");

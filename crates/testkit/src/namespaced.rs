@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use serde::Deserialize;
 use serde_json::Value;
 
-/// What usually takes a second may take so long where a test runs.
+/// Generous, because operations that normally take a second can be this slow on a test machine.
 pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// The longest pause between two attempts of [`NamespacedCluster::wait`].
@@ -21,21 +21,20 @@ const MAX_BACKOFF: Duration = Duration::from_millis(600);
 pub struct ListedHost {
     /// `node1`, …
     pub name: String,
-    /// Where its published ports answer.
+    /// The address that serves its published ports.
     pub address: std::net::Ipv4Addr,
     /// For `DOCKER_HOST`.
     pub docker_host: String,
     /// The daemon's own API.
     pub stackd_socket: PathBuf,
-    /// What the host does.
     pub state: String,
-    /// The daemon's process.
+    /// The daemon's pid.
     pub pid: Option<i32>,
-    /// What its tasks publish.
+    /// The ports that its tasks publish.
     pub ports: Vec<Value>,
 }
 
-/// A cluster that is removed when the value goes, also when a test fails.
+/// A cluster that is removed on drop, even if the test fails.
 pub struct NamespacedCluster {
     name: String,
     directory: tempfile::TempDir,
@@ -44,14 +43,12 @@ pub struct NamespacedCluster {
     watchdog: Option<Child>,
 }
 
-/// How a cluster is made.
+/// The options for creating a cluster.
 #[derive(Debug, Clone)]
 pub struct Shape {
-    /// How many hosts.
     pub nodes: u8,
-    /// How many of them are controllers.
     pub controllers: u8,
-    /// More flags of `stack dev up`.
+    /// Extra flags for `stack dev up`.
     pub flags: Vec<String>,
 }
 
@@ -61,7 +58,7 @@ impl Default for Shape {
     }
 }
 
-/// Where the programs are that the workspace was built to: `STACK_PROGRAMS`, or beside the test.
+/// The directory of the workspace's binaries: `STACK_PROGRAMS`, or next to the test binary.
 #[must_use]
 pub fn programs() -> PathBuf {
     if let Some(programs) = std::env::var_os("STACK_PROGRAMS") {
@@ -80,15 +77,15 @@ pub fn programs() -> PathBuf {
 }
 
 impl NamespacedCluster {
-    /// Makes a cluster and waits until all its hosts are ready.
+    /// Creates a cluster and waits until all its hosts are ready.
     ///
     /// # Panics
-    /// When it cannot be made.
+    /// Panics on failure.
     #[must_use]
     pub fn up(shape: &Shape) -> Self {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         let name = format!("t{}-{}", std::process::id(), NUMBER.fetch_add(1, Ordering::Relaxed));
-        // Paths of sockets are short, so the directory is too.
+        // Socket paths are limited in length, so keep the directory name short.
         let directory = tempfile::Builder::new().prefix("stk").tempdir().expect("a temporary directory");
         let mut cluster = Self { name, directory, programs: programs(), watchdog: None };
         cluster.watchdog = Some(cluster.spawn_watchdog());
@@ -101,7 +98,8 @@ impl NamespacedCluster {
         cluster
     }
 
-    /// Its standard input ends with this process. Its own process group keeps it out of a kill of the test.
+    /// The watchdog's stdin closes when this process exits. It has its own process group so that it survives a kill of
+    /// the test.
     fn spawn_watchdog(&self) -> Child {
         let mut command = Command::new("sh");
         command.args(["-c", "read _; exec \"$0\" dev down \"$@\""]).arg(self.programs.join("stack")).args(self.which());
@@ -114,7 +112,7 @@ impl NamespacedCluster {
         ["--name".to_owned(), self.name.clone(), "--state-dir".to_owned(), directory]
     }
 
-    /// A directory of the test's own, removed with the cluster.
+    /// A scratch directory for the test, removed with the cluster.
     #[must_use]
     pub fn scratch(&self) -> &Path {
         self.directory.path()
@@ -126,13 +124,12 @@ impl NamespacedCluster {
         self.directory.path().join("dev").join(host)
     }
 
-    /// The cluster's name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// `stack`, addressed at this cluster.
+    /// A `stack` command that targets this cluster.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(self.programs.join("stack"));
@@ -146,29 +143,29 @@ impl NamespacedCluster {
         command
     }
 
-    /// Runs `stack` and takes what it prints.
+    /// Runs `stack` and captures its output.
     ///
     /// # Panics
-    /// When it cannot be run.
+    /// Panics if it cannot be spawned.
     #[must_use]
     pub fn stack(&self, arguments: &[&str]) -> Output {
         self.command(arguments).output().expect("stack runs")
     }
 
-    /// Runs `stack`, which must succeed, and takes its data.
+    /// Runs `stack` and returns its stdout.
     ///
     /// # Panics
-    /// When it fails.
+    /// Panics if the command fails.
     pub fn stack_ok(&self, arguments: &[&str]) -> String {
         let output = self.stack(arguments);
         assert!(output.status.success(), "stack {}: {}\n{}", arguments.join(" "), text(&output), self.logs());
         String::from_utf8(output.stdout).expect("UTF-8")
     }
 
-    /// Runs `stack … --format json` and reads what it prints.
+    /// Runs `stack … --format json` and parses the output.
     ///
     /// # Panics
-    /// When it fails, or does not print JSON.
+    /// Panics if the command fails or prints invalid JSON.
     #[must_use]
     pub fn json(&self, arguments: &[&str]) -> Value {
         let mut with_format = arguments.to_vec();
@@ -186,28 +183,28 @@ impl NamespacedCluster {
         self.stack_ok(&all)
     }
 
-    /// The hosts as they are now.
+    /// The current state of the hosts.
     ///
     /// # Panics
-    /// When they cannot be listed.
+    /// Panics if they cannot be listed.
     #[must_use]
     pub fn hosts(&self) -> Vec<ListedHost> {
         serde_json::from_str(&self.dev(&["ls", "--format", "json"])).expect("hosts")
     }
 
-    /// One host as it is now.
+    /// The current state of one host.
     ///
     /// # Panics
-    /// When there is none of that name.
+    /// Panics if there is no such host.
     #[must_use]
     pub fn host(&self, name: &str) -> ListedHost {
         self.hosts().into_iter().find(|host| host.name == name).expect("there is such a host")
     }
 
-    /// Writes a stack file and answers its path.
+    /// Writes a stack file and returns its path.
     ///
     /// # Panics
-    /// When it cannot be written.
+    /// Panics if it cannot be written.
     #[must_use]
     pub fn file(&self, name: &str, text: &str) -> String {
         let path = self.directory.path().join(name);
@@ -238,10 +235,10 @@ impl NamespacedCluster {
         rows.as_array().map(|rows| rows.iter().filter(of_service).cloned().collect()).unwrap_or_default()
     }
 
-    /// Waits until so many tasks of a service are ready and answers them.
+    /// Waits until `count` tasks of a service are ready and returns them.
     ///
     /// # Panics
-    /// When that does not come about in time.
+    /// Panics on timeout.
     pub fn wait_ready(&self, service: &str, count: usize) -> Vec<Value> {
         self.wait(&format!("{count} ready tasks of {service}"), || {
             let tasks = self.tasks(service);
@@ -250,13 +247,13 @@ impl NamespacedCluster {
         })
     }
 
-    /// Waits until `look` finds what it looks for.
+    /// Retries `look` until it returns `Ok`.
     ///
     /// # Panics
-    /// When it does not in time: with what it saw last and the daemons' logs.
+    /// Panics on timeout, with the last error and the daemons' logs.
     pub fn wait<T, E: Debug>(&self, what: &str, mut look: impl FnMut() -> Result<T, E>) -> T {
         let until = Instant::now() + PATIENCE;
-        // Most attempts start a client, which takes the CPU from the clusters that are waited for.
+        // Back off: most attempts spawn a client, which takes CPU from the clusters under test.
         let mut backoff = Duration::from_millis(50);
         loop {
             match look() {
@@ -270,20 +267,20 @@ impl NamespacedCluster {
         }
     }
 
-    /// Does to the watchdog what the death of this process would, and waits for it.
+    /// Triggers the watchdog as if this process had died, and waits for it.
     ///
     /// # Panics
-    /// When the watchdog fails.
+    /// Panics if the watchdog fails.
     pub fn trigger_watchdog(&mut self) {
         // `wait` closes its standard input first.
         let status = self.watchdog.take().expect("a watchdog").wait().expect("the watchdog ends");
         assert!(status.success(), "the watchdog failed: {status}");
     }
 
-    /// Removes the cluster and says what went wrong with that.
+    /// Removes the cluster.
     ///
     /// # Panics
-    /// When something could not be removed.
+    /// Panics if anything could not be removed.
     pub fn down(self) {
         self.dev(&["down"]);
     }
@@ -322,10 +319,10 @@ pub fn text(output: &Output) -> String {
     )
 }
 
-/// One HTTP request over a new connection; the answer's body.
+/// Sends one HTTP request over a new connection and returns the response body.
 ///
 /// # Errors
-/// Nobody listens, the connection breaks, or the status is not 200.
+/// Fails on a connection error or a status other than 200.
 pub fn get(address: impl std::net::ToSocketAddrs, path: &str) -> std::io::Result<String> {
     use std::io::{Read, Write};
 

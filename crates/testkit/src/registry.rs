@@ -11,44 +11,34 @@ use base64::Engine as _;
 use sha2::{Digest as _, Sha256};
 use tempfile::TempDir;
 
-/// How long the registry may take to answer first.
+/// Timeout for the registry to start responding.
 const START_DEADLINE: Duration = Duration::from_secs(60);
 /// Media type of an OCI manifest.
 const OCI_MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
-/// How often another port is tried when somebody else took the first.
+/// Number of ports to try, in case another process takes the chosen one.
 const PORTS: usize = 5;
 
-/// Why the registry does not run or does not take content.
+/// An error starting the registry or uploading to it.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
     /// A program cannot be run.
     #[error("cannot run `{program}`; install the Debian packages docker-registry and apache2-utils")]
-    Program {
-        /// The program.
-        program: &'static str,
-        /// The answer.
-        source: io::Error,
-    },
-    /// It ended, or answers nothing in time.
+    Program { program: &'static str, source: io::Error },
+    /// The registry exited or did not respond in time.
     #[error("docker-registry did not start: {log}")]
-    NotStarted {
-        /// What it wrote.
-        log: String,
-    },
+    NotStarted { log: String },
     /// Its files cannot be written, or the connection failed.
     #[error("cannot {action}")]
     Io {
         /// What was attempted.
         action: &'static str,
-        /// The answer.
         source: io::Error,
     },
-    /// It refuses.
+    /// The registry rejected a request.
     #[error("the registry answers to {request}: {answer}")]
     Refused {
-        /// What was asked.
         request: String,
-        /// The first lines of its answer.
+        /// The first lines of the response.
         answer: String,
     },
 }
@@ -57,28 +47,23 @@ fn failed(action: &'static str) -> impl FnOnce(io::Error) -> RegistryError {
     move |source| RegistryError::Io { action, source }
 }
 
-/// A running registry. Dropped, it is stopped and its content removed; it also ends with the thread that started it.
+/// A running registry. Dropping it stops it and removes its content. It is also killed when the thread that started it
+/// exits.
 pub struct Registry {
     child: Child,
-    /// Held for its removal.
+    /// Kept so that the directory is removed on drop.
     directory: Option<TempDir>,
     address: SocketAddr,
     authorization: Option<String>,
 }
 
 impl Registry {
-    /// Starts a registry that anybody may read and write.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts a registry without authentication.
     pub fn start() -> Result<Self, RegistryError> {
         Self::start_with(None)
     }
 
-    /// Starts a registry that wants this name and password.
-    ///
-    /// # Errors
-    /// When it cannot be started.
+    /// Starts a registry that requires this user name and password.
     pub fn start_with_password(username: &str, password: &str) -> Result<Self, RegistryError> {
         Self::start_with(Some((username, password)))
     }
@@ -105,16 +90,13 @@ impl Registry {
         Err(RegistryError::NotStarted { log: log.chars().take(2000).collect() })
     }
 
-    /// `127.0.0.1:port`, as image names begin.
+    /// `127.0.0.1:port`, the prefix for image names.
     #[must_use]
     pub fn address(&self) -> String {
         self.address.to_string()
     }
 
-    /// Puts a blob. Answers its digest.
-    ///
-    /// # Errors
-    /// When the registry refuses or the connection fails.
+    /// Uploads a blob and returns its digest.
     pub fn put_blob(&self, repository: &str, content: &[u8]) -> Result<String, RegistryError> {
         let digest = digest(content);
         let answer = self.request("POST", &format!("/v2/{repository}/blobs/uploads/"), "", b"", "202")?;
@@ -130,10 +112,7 @@ impl Registry {
         Ok(digest)
     }
 
-    /// Puts a manifest or an index under a tag or digest. Answers its digest.
-    ///
-    /// # Errors
-    /// When the registry refuses or the connection fails.
+    /// Uploads a manifest or index under a tag or digest, and returns its digest.
     pub fn put_manifest(
         &self,
         repository: &str,
@@ -146,11 +125,9 @@ impl Registry {
         Ok(digest(content))
     }
 
-    /// Puts an image of one layer, a root file system as an uncompressed tar archive, for this program's platform.
-    /// `config` is what the configuration says under `config`: `{"Cmd": ["/run"]}`. Answers the manifest's digest.
-    ///
-    /// # Errors
-    /// When the registry refuses or the connection fails.
+    /// Uploads a single-layer image for the current platform. The layer is an uncompressed tar of a root filesystem.
+    /// `config` becomes the `config` field of the image configuration, such as `{"Cmd": ["/run"]}`. Returns the
+    /// manifest digest.
     pub fn put_image(
         &self,
         repository: &str,
@@ -161,10 +138,7 @@ impl Registry {
         self.put_layers(repository, tag, &[root_file_system], config)
     }
 
-    /// The same for an image of several layers, lowest first.
-    ///
-    /// # Errors
-    /// When the registry refuses or the connection fails.
+    /// Uploads an image with several layers, lowest first.
     pub fn put_layers(
         &self,
         repository: &str,
@@ -175,10 +149,7 @@ impl Registry {
         self.put_manifest(repository, tag, OCI_MANIFEST, self.put_content(repository, layers, config)?.as_bytes())
     }
 
-    /// Puts the layers and the configuration of an image, and returns the text of its manifest.
-    ///
-    /// # Errors
-    /// When the registry refuses or the connection fails.
+    /// Uploads an image's layers and configuration, and returns its manifest JSON.
     pub fn put_content(
         &self,
         repository: &str,
@@ -208,7 +179,7 @@ impl Registry {
         Ok(manifest.to_string())
     }
 
-    /// Waits until it answers; false when it ended instead.
+    /// Waits until the registry responds. Returns false if it exited instead.
     fn answers(&mut self) -> Result<bool, RegistryError> {
         let deadline = Instant::now() + START_DEADLINE;
         loop {
@@ -221,7 +192,7 @@ impl Registry {
             if Instant::now() > deadline {
                 return Ok(false);
             }
-            // Between two questions, not instead of one.
+            // Poll interval.
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -257,9 +228,9 @@ impl Registry {
         Ok(String::from_utf8_lossy(&answer).into_owned())
     }
 
-    /// Stops it; afterwards its address refuses connections. Its content stays until this is dropped.
+    /// Stops the registry, so that connections are refused. Its content is kept until drop.
     pub fn stop(&mut self) {
-        // It may have ended by itself.
+        // It may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -268,12 +239,12 @@ impl Registry {
 impl Drop for Registry {
     fn drop(&mut self) {
         self.stop();
-        // Only now that nothing writes to it any more.
+        // Remove the directory only after the process has stopped writing to it.
         self.directory = None;
     }
 }
 
-/// `sha256:` and the hexadecimal digits.
+/// The digest as `sha256:` followed by hex digits.
 #[must_use]
 pub fn digest(content: &[u8]) -> String {
     format!("sha256:{}", hex::encode(Sha256::digest(content)))

@@ -2,10 +2,10 @@
 
 use std::path::{Path, PathBuf};
 
-/// The tar of a root file system with busybox and the usual accounts.
+/// A tar of a root filesystem with busybox and the usual accounts.
 ///
 /// # Panics
-/// Skips the test if the set-up has not unpacked busybox.
+/// Skips the test if the test setup has not unpacked busybox.
 #[must_use]
 pub fn busybox_tar() -> Vec<u8> {
     let program = stack_testenv::busybox();
@@ -38,10 +38,10 @@ pub fn busybox_tar() -> Vec<u8> {
     archive.into_inner().expect("finished")
 }
 
-/// The same as a file in a directory.
+/// Writes that tar to a file in `directory`.
 ///
 /// # Panics
-/// When it cannot be written.
+/// Panics if it cannot be written.
 #[must_use]
 pub fn busybox_tar_file(directory: &Path) -> PathBuf {
     let path = directory.join("busybox.tar");

@@ -1,12 +1,14 @@
-//! Whole clusters from a seed: controllers, agents and hosts in memory, in virtual time, with every kind of failure.
+//! Deterministic simulation of whole clusters: controllers, agents and hosts in memory, in virtual time, with fault
+//! injection.
 //!
-//! The tested parts are real: [`apply`](stack_planner::apply()), [`plan`](stack_planner::plan()),
-//! [`assignment`](stack_planner::assignment()) and the agent's [`pass`](stack_agent::pass()). The rest is modelled: a leader
-//! whose plans may be outdated, heartbeats, messages that are late, lost, duplicated or reordered, disks that survive processes.
+//! The code under test is real: [`apply`](stack_planner::apply()), [`plan`](stack_planner::plan()),
+//! [`assignment`](stack_planner::assignment()) and the agent's [`pass`](stack_agent::pass()). The rest is modelled: a
+//! leader whose plans may be stale, heartbeats, messages that are late, lost, duplicated or reordered, and disks that
+//! survive crashes.
 //!
-//! A run has two phases. During failures, *safety* is checked after every log entry and every step of an agent. Then all failures
-//! end, and *liveness* is required: within limited virtual time the desired state is reached, or the reason for the difference is
-//! correct, and nothing changes any more.
+//! A run has two phases. While faults are injected, *safety* is checked after every log entry and every agent step.
+//! Then the faults stop and *liveness* is checked: within bounded virtual time the cluster reaches the desired state,
+//! or correctly reports why it cannot, and stays quiescent.
 
 mod agents;
 mod controllers;
@@ -26,27 +28,27 @@ pub use invariants::{check_pass, check_transition};
 pub use world::Summary;
 use world::World;
 
-/// What a run is made from. The same settings give the same run.
+/// The inputs of a run. The same settings produce the same run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// Everything that is random comes from it.
+    /// The source of all randomness.
     pub seed: u64,
-    /// Whether anything but the user's commands disturbs the cluster.
+    /// Whether to inject faults in addition to user commands.
     pub faults: bool,
-    /// Whether the story is written down; it costs time.
+    /// Whether to record a trace, which slows the run down.
     pub traced: bool,
 }
 
-/// A promise that was broken.
+/// An invariant violation.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub struct Violation {
-    /// Replays it.
+    /// The settings that reproduce it.
     pub settings: Settings,
-    /// Virtual milliseconds from the beginning.
+    /// Virtual milliseconds since the start of the run.
     pub at: u64,
-    /// Which promise, and by what.
+    /// Which invariant was violated, and how.
     pub what: String,
-    /// What happened before, the last lines of it.
+    /// The last lines of the trace before the violation.
     pub trace: Vec<String>,
 }
 
@@ -61,11 +63,11 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Plays rollouts alone, with nothing else happening: not one slot more than the policy allows is ever without a task
-/// that serves.
+/// Simulates rollouts without other activity, and checks that no more slots are unavailable than the update policy
+/// allows.
 ///
 /// # Errors
-/// A promise was broken: which, and the story that led to it.
+/// Returns the violated invariant and its trace.
 pub fn run_rollouts(seed: u64, traced: bool) -> Result<Summary, Violation> {
     let settings = Settings { seed, faults: false, traced };
     let mut world = World::new(settings);
@@ -76,11 +78,11 @@ pub fn run_rollouts(seed: u64, traced: bool) -> Result<Summary, Violation> {
     }
 }
 
-/// Plays the commands that concern data in random order: edits of a stack file, moves, prunes, drains, removals, and restores of old
-/// backups of the cluster. No row is lost that the operator has not given up, and every service runs again.
+/// Simulates data-related commands in random order: stack file edits, moves, prunes, drains, removals, and restores of
+/// old cluster backups. Checks that no row is lost unless the operator discarded it, and that every service runs again.
 ///
 /// # Errors
-/// A promise was broken: which, and the story that led to it.
+/// Returns the violated invariant and its trace.
 pub fn run_operator(settings: Settings) -> Result<Summary, Violation> {
     let mut world = World::new(settings);
     world.operator.is_active = true;
@@ -91,15 +93,15 @@ pub fn run_operator(settings: Settings) -> Result<Summary, Violation> {
     }
 }
 
-/// Plays one cluster from its seed.
+/// Simulates one cluster from its seed.
 ///
 /// # Errors
-/// A promise was broken: which, and the story that led to it.
+/// Returns the violated invariant and its trace.
 pub fn run(settings: Settings) -> Result<Summary, Violation> {
     let mut world = World::new(settings);
     match world.play() {
         Ok(summary) => Ok(summary),
-        // The same run again, this time with its story.
+        // Repeat the run with tracing enabled.
         Err(_) if !settings.traced => run(Settings { traced: true, ..settings }),
         Err(what) => Err(Violation { settings, at: world.now, what, trace: world.story() }),
     }

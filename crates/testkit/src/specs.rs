@@ -9,10 +9,10 @@ use stack_model::spec::{
 };
 use stack_model::{ContainerSpec, Digest, Milliseconds, ServiceKey, ServiceName, ServiceSpec, StackName, StackSpec};
 
-/// A digest that stands for the content `text`.
+/// The digest of `text`.
 ///
 /// # Panics
-/// Never: the text that it builds is a digest.
+/// Never: the generated string is always a valid digest.
 #[must_use]
 pub fn digest(text: &str) -> Digest {
     let mut bits = 0xcbf2_9ce4_8422_2325_u64;
@@ -22,28 +22,28 @@ pub fn digest(text: &str) -> Digest {
     format!("sha256:{}", format!("{bits:016x}").repeat(4)).parse().expect("64 hexadecimal digits")
 }
 
-/// The name of a stack.
+/// Parses a stack name.
 ///
 /// # Panics
-/// The text is no name of a stack.
+/// Panics if it is invalid.
 #[must_use]
 pub fn stack_name(name: &str) -> StackName {
     name.parse().expect("a test names its stacks well")
 }
 
-/// A service by `stack/service`.
+/// Parses a `stack/service` key.
 ///
 /// # Panics
-/// The text is no key of a service.
+/// Panics if it is invalid.
 #[must_use]
 pub fn key(text: &str) -> ServiceKey {
     text.parse().expect("a test names its services well")
 }
 
-/// A stack of these services.
+/// Builds a stack from these services.
 ///
 /// # Panics
-/// A name is not allowed.
+/// Panics if a name is invalid.
 #[must_use]
 pub fn stack<const N: usize>(name: &str, services: [(&str, Service); N]) -> StackSpec {
     StackSpec {
@@ -61,18 +61,18 @@ pub fn stack<const N: usize>(name: &str, services: [(&str, Service); N]) -> Stac
     }
 }
 
-/// A service that is being described.
+/// A builder for a service spec.
 #[derive(Debug, Clone)]
 pub struct Service(ServiceSpec);
 
-/// A service of one task that runs `image`.
+/// A single-replica service that runs `image`.
 ///
 /// # Panics
-/// Never: a container needs nothing but its image.
+/// Never: the image is the only required field.
 #[must_use]
 pub fn service(image: &str) -> Service {
     let image = Image { reference: image.to_owned(), digest: Some(digest(image)) };
-    // Every other field has its default, also those that are added later.
+    // Deserialize so that all other fields, including future ones, get their defaults.
     let container: ContainerSpec =
         serde_json::from_value(serde_json::json!({ "image": image })).expect("an image is all that is required");
     Service(ServiceSpec {
@@ -93,20 +93,18 @@ pub fn service(image: &str) -> Service {
 }
 
 impl Service {
-    /// As the model has it.
     #[must_use]
     pub fn spec(self) -> ServiceSpec {
         self.0
     }
 
-    /// Changed in a way that has no word of its own here.
+    /// Applies a change that has no builder method.
     #[must_use]
     pub fn with(mut self, change: impl FnOnce(&mut ServiceSpec)) -> Self {
         change(&mut self.0);
         self
     }
 
-    /// With this number of tasks.
     #[must_use]
     pub fn replicas(self, replicas: u32) -> Self {
         self.with(|spec| spec.mode = ServiceMode::Replicated { replicas })
@@ -118,13 +116,13 @@ impl Service {
         self.with(|spec| spec.mode = ServiceMode::Global)
     }
 
-    /// A job: so many tasks run until they succeed, at most `max_concurrent` at once; 0 is all of them.
+    /// A job that runs `total_completions` tasks to success, at most `max_concurrent` at once (0 means unlimited).
     #[must_use]
     pub fn job(self, total_completions: u32, max_concurrent: u32) -> Self {
         self.ending().with(|spec| spec.mode = ServiceMode::ReplicatedJob { total_completions, max_concurrent })
     }
 
-    /// A job: one task runs until it succeeds on every node.
+    /// A job that runs one task to success on every node.
     #[must_use]
     pub fn global_job(self) -> Self {
         self.ending().with(|spec| spec.mode = ServiceMode::GlobalJob)
@@ -134,44 +132,44 @@ impl Service {
         self.with(|spec| spec.restart.condition = RestartCondition::OnFailure)
     }
 
-    /// Runs this command; the fake host reads its behaviour from it.
+    /// Sets the command, from which the fake host derives the container's behaviour.
     #[must_use]
     pub fn command(self, command: &[&str]) -> Self {
         self.with(|spec| spec.container.command = Some(command.iter().map(|&word| word.to_owned()).collect()))
     }
 
-    /// Has this in its environment.
+    /// Sets an environment variable.
     #[must_use]
     pub fn environment(self, key: &str, value: &str) -> Self {
         self.with(|spec| drop(spec.container.environment.insert(key.to_owned(), value.to_owned())))
     }
 
-    /// Keeps so much memory free, in bytes.
+    /// Reserves memory, in bytes.
     #[must_use]
     pub fn reserve_memory(self, bytes: u64) -> Self {
         self.with(|spec| spec.resources.memory_reservation_bytes = bytes)
     }
 
-    /// Keeps so many thousandths of a processor free.
+    /// Reserves CPU, in millicores.
     #[must_use]
     pub fn reserve_cpu(self, millis: u64) -> Self {
         self.with(|spec| spec.resources.cpu_reservation_millis = millis)
     }
 
-    /// Only on nodes where the attribute has the value.
+    /// Constrains placement to nodes where the attribute has this value.
     #[must_use]
     pub fn only_where(self, attribute: &str, value: &str) -> Self {
         let constraint = Constraint { attribute: attribute.to_owned(), equal: true, value: value.to_owned() };
         self.with(|spec| spec.placement.constraints.push(constraint))
     }
 
-    /// At most so many tasks on one node.
+    /// Limits the number of tasks per node.
     #[must_use]
     pub fn at_most_per_node(self, limit: u32) -> Self {
         self.with(|spec| spec.placement.max_replicas_per_node = Some(limit))
     }
 
-    /// Publishes a port at one of a range of the hosts' ports.
+    /// Publishes a port on one host port from a range.
     #[must_use]
     pub fn publish_within(self, target: u16, first: u16, last: u16) -> Self {
         self.publish(target, None).with(|spec| {
@@ -181,13 +179,13 @@ impl Service {
         })
     }
 
-    /// Publishes a port of the container for all hosts; `None`: a number that the cluster draws.
+    /// Publishes a container port on all hosts. With `None` the cluster allocates the number.
     #[must_use]
     pub fn publish(self, target: u16, published: Option<u16>) -> Self {
         self.port(target, published, PublishMode::Ingress)
     }
 
-    /// Publishes a port of the container on the task's own host alone.
+    /// Publishes a container port only on the task's own host.
     #[must_use]
     pub fn publish_on_host(self, target: u16, published: u16) -> Self {
         self.port(target, Some(published), PublishMode::Host)
@@ -206,13 +204,12 @@ impl Service {
         self.with(|spec| spec.ports.push(port))
     }
 
-    /// What the agent does when the container ends.
     #[must_use]
     pub fn restart(self, restart: RestartPolicy) -> Self {
         self.with(|spec| spec.restart = restart)
     }
 
-    /// With this number of tasks replaced at once.
+    /// Sets how many tasks an update replaces at once.
     #[must_use]
     pub fn parallelism(self, parallelism: u32) -> Self {
         self.with(|spec| spec.update.parallelism = parallelism)
@@ -224,13 +221,13 @@ impl Service {
         self.with(|spec| spec.update.delay = Milliseconds(milliseconds))
     }
 
-    /// How long a new task is watched, in milliseconds.
+    /// How long a new task is monitored, in milliseconds.
     #[must_use]
     pub fn monitor(self, milliseconds: u64) -> Self {
         self.with(|spec| spec.update.monitor = Milliseconds(milliseconds))
     }
 
-    /// The new task is ready before the old one ends.
+    /// Waits for the new task to be ready before stopping the old one.
     #[must_use]
     pub fn start_first(self) -> Self {
         self.with(|spec| spec.update.order = UpdateOrder::StartFirst)
@@ -242,14 +239,14 @@ impl Service {
         self.with(|spec| spec.update.failure_action = action)
     }
 
-    /// A command runs in its containers after each start.
+    /// Adds a hook that runs after each container start.
     #[must_use]
     pub fn post_start(self, command: &[&str]) -> Self {
         let command = command.iter().map(|&word| word.to_owned()).collect();
         self.with(|spec| spec.container.post_start.push(Hook { command, ..Hook::default() }))
     }
 
-    /// Is ready only once a health check says so.
+    /// Adds a health check, which gates readiness.
     #[must_use]
     pub fn healthcheck(self) -> Self {
         self.with(|spec| {
@@ -268,7 +265,7 @@ impl Service {
 /// Gives a service a writable relative mount `./KEY` with shipped files.
 ///
 /// # Panics
-/// The stack has no such service.
+/// Panics if the stack has no such service.
 pub fn ship(spec: &mut StackSpec, service: &str, key: &str, version: &str) {
     use stack_model::shipping::{RelativeMount, Shipment, ShippedFiles};
     use stack_model::spec::{Mount, MountSource};

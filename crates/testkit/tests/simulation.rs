@@ -8,7 +8,7 @@ fn from_environment(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|text| text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")))
 }
 
-/// The seeds of a test that plays `percent` of the configured number.
+/// The seeds for a test that runs `percent` of the configured number.
 fn seeds(percent: u64) -> std::ops::Range<u64> {
     let count = from_environment("SIMULATION_SEEDS").unwrap_or(SEEDS) * percent / 100;
     from_environment("SIMULATION_SEED").map_or(0..count.max(1), |seed| seed..seed + 1)
@@ -35,7 +35,7 @@ fn play(faults: bool, seeds: impl Iterator<Item = u64>) -> Summary {
 }
 
 #[test]
-fn clusters_heal_from_everything_that_goes_wrong() {
+fn clusters_recover_from_all_faults() {
     let total = play(true, seeds(100));
     println!("{total:?}");
     if from_environment("SIMULATION_SEED").is_none() {
@@ -45,13 +45,13 @@ fn clusters_heal_from_everything_that_goes_wrong() {
 }
 
 #[test]
-fn users_alone_bring_no_cluster_out_of_order() {
+fn user_commands_alone_violate_no_invariant() {
     let total = play(false, seeds(30));
     assert_eq!(total.faults, 0);
 }
 
 #[test]
-fn a_rollout_never_takes_more_than_its_policy_allows() {
+fn a_rollout_never_stops_more_tasks_than_its_policy_allows() {
     for seed in seeds(75) {
         if let Err(violation) = run_rollouts(seed, false) {
             panic!("\n{violation}");
@@ -60,7 +60,7 @@ fn a_rollout_never_takes_more_than_its_policy_allows() {
 }
 
 #[test]
-fn no_command_of_an_operator_loses_a_row() {
+fn no_operator_command_loses_a_row() {
     let play = |seed: u64| run_operator(Settings { seed, faults: seed % 2 == 1, traced: false });
     let summaries = seeds(100).map(|seed| play(seed).unwrap_or_else(|violation| panic!("\n{violation}")));
     let (restores, promotions) = summaries.fold((0, 0), |sum, run| (sum.0 + run.restores, sum.1 + run.promotions));

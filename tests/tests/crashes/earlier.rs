@@ -1,4 +1,5 @@
-//! Runs the present daemon on what earlier releases stored. The hosts were copied after a power cut, with running containers.
+//! Runs the current daemon on state stored by earlier releases. The hosts were copied after a power cut, with
+//! containers running.
 
 pub mod format_1;
 pub mod format_2;
@@ -19,7 +20,7 @@ use stack_testkit::namespaced::programs;
 use crate::world::{World, run};
 
 const SETTINGS: &str = "hostname = \"server-1\"\nadvertise = \"192.0.2.10:4600\"\n";
-/// Longer than the minute of a backup schedule.
+/// Longer than the one-minute period of a backup schedule.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 fn fixture(name: &str) -> PathBuf {
@@ -31,7 +32,7 @@ fn unpack(archive: &Path, state: &Path) {
     run(Command::new("tar").args(options).arg(archive).arg("-C").arg(state));
 }
 
-/// Stored containers have absolute paths, so this thread gets the directories of the daemon at their default locations.
+/// Stored containers have absolute paths, so mount the daemon's directories at their default locations for this thread.
 fn mount_at_default_paths(root: &Path) {
     nix::sched::unshare(CloneFlags::CLONE_NEWNS).unwrap();
     let mount = |from: Option<&Path>, to: &str, kind: Option<&str>, flags| {
@@ -45,7 +46,7 @@ fn mount_at_default_paths(root: &Path) {
     }
 }
 
-/// The CLI, without the contexts and variables of the developer.
+/// The CLI, without the developer's contexts and variables.
 fn stack_command(world: &World, arguments: &[&str]) -> Command {
     let mut command = Command::new(programs().join("stack"));
     command.env_clear().env("STACK_CONFIG_DIR", world.path().join("config"));
@@ -98,14 +99,14 @@ fn page(port: u16, path: &str) -> String {
     response.split_once("\r\n\r\n").map_or(response.as_str(), |(_, body)| body).trim().to_owned()
 }
 
-/// What both hosts and the backup of the cluster have, outside of stack files.
+/// Asserts the objects, other than stacks, that both hosts and the cluster backup contain.
 fn assert_cluster_objects(world: &World) {
     assert_eq!(column(world, &["secret", "ls"], "name"), ["by-hand", "shop_token"]);
     assert!(column(world, &["network", "ls"], "name").contains(&"front".into()));
     assert!(stack_json(world, &["registry", "ls"]).to_string().contains("registry.example:5000"));
 }
 
-/// What both hosts have, apart from their stacks.
+/// Asserts the objects, other than stacks, that both hosts contain.
 fn assert_host_objects(world: &World) {
     assert_eq!(stack_json(world, &["node", "inspect", "server-1"])["labels"]["disk"], "ssd");
     assert_eq!(fs::read_to_string(volume_file(world, "plain-data", "file")).unwrap().trim(), "written");
@@ -117,7 +118,7 @@ fn assert_host_objects(world: &World) {
     assert_eq!(world.get("/images/busybox:1/json")["Id"], world.get("/images/tagged:2/json")["Id"]);
 }
 
-/// Standard output, with the headers of Docker's multiplexed stream.
+/// The container's stdout, including the headers of Docker's multiplexed stream.
 fn container_log(world: &World, container: &str) -> String {
     let (_, log) = world.ask("GET", &format!("/containers/{container}/logs?stdout=1"), None).unwrap();
     String::from_utf8_lossy(&log).into_owned()

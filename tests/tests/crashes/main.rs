@@ -1,9 +1,9 @@
-//! Kills the real daemon at every step that changes a host, and restarts it. Each operation must then be complete or undone, and
-//! complete if it was acknowledged. Running containers continue, and nothing is left after the final removal. `shims` kills the
-//! shim of a container in the same way, while the daemon waits.
+//! Kills the real daemon at every step that changes a host, and restarts it. Each operation must then be either
+//! complete or rolled back, and complete if it was acknowledged. Running containers must survive, and nothing may be
+//! left after the final removal. `shims` kills a container's shim in the same way while the daemon is paused.
 //!
-//! The steps are the `crash_point!`s in the sources. Each scenario runs once to find its steps, and then once for each of them
-//! with a crash there.
+//! The steps are the `crash_point!`s in the sources. Each scenario runs once to discover its steps, and then once per
+//! step with a crash there.
 
 #![allow(
     clippy::expect_used,
@@ -25,15 +25,15 @@ use std::time::Duration;
 use scenarios::{GROUPS, Group, Host, Scenario};
 use world::Seen;
 
-/// How long a host may take to be as it should after a crash.
+/// How long a host may take to converge after a crash.
 const SETTLING: Duration = Duration::from_secs(20);
 
-/// What a scenario leads to when nobody disturbs it.
+/// The result of running a scenario without a crash.
 struct Played {
     before: Seen,
-    /// The change, and what may be so as well.
+    /// The acceptable states after the change.
     after: Vec<Seen>,
-    /// The points that it comes by, with how often.
+    /// The crash points it passes, with their counts.
     points: BTreeMap<String, usize>,
 }
 
@@ -58,7 +58,7 @@ fn play(host: &mut Host, scenario: &Scenario) -> Played {
     Played { before, after, points }
 }
 
-/// Kills the daemon at one point of a scenario. What is wrong afterwards.
+/// Kills the daemon at one point in a scenario. Returns the problems found afterwards.
 fn crash(host: &mut Host, scenario: &Scenario, played: &Played, point: &str, times: usize) -> Vec<String> {
     let mut wrong = Vec::new();
     (scenario.before)(host).unwrap();
@@ -99,7 +99,7 @@ fn crash(host: &mut Host, scenario: &Scenario, played: &Played, point: &str, tim
     let clean = host.clean.clone();
     if let Err(seen) = host.world.becomes(&[&clean], SETTLING) {
         wrong.push(format!("left when all is removed: {}", seen.against(&clean)));
-        // What comes after is judged by itself.
+        // Reset the baseline, so that later cases are judged independently.
         host.clean = seen;
     }
     wrong
@@ -131,7 +131,7 @@ fn crash_everywhere(name: &str) {
     eprintln!("{count} crashes of {name}");
 }
 
-/// In a thread of its own, which leaves the network of the others.
+/// Runs a test on its own thread, so that it can enter a separate network namespace.
 fn apart(test: impl FnOnce() + Send + 'static) {
     if let Err(panic) = std::thread::spawn(test).join() {
         std::panic::resume_unwind(panic);
@@ -139,12 +139,12 @@ fn apart(test: impl FnOnce() + Send + 'static) {
 }
 
 #[test]
-fn a_host_of_the_first_format_goes_on_whole() {
+fn a_host_of_the_first_format_opens() {
     apart(|| earlier::format_1::host_opens(None));
 }
 
 #[test]
-fn a_host_of_the_first_format_goes_on_whole_after_the_end_of_its_certificate() {
+fn a_host_of_the_first_format_opens_after_its_certificate_expired() {
     apart(|| earlier::format_1::host_opens(Some("+200d")));
 }
 
@@ -164,32 +164,32 @@ fn backups_of_the_second_format_open() {
 }
 
 #[test]
-fn a_daemon_killed_while_containers_come() {
+fn daemon_killed_while_creating_containers() {
     apart(|| crash_everywhere("making"));
 }
 
 #[test]
-fn a_daemon_killed_while_containers_end_and_go() {
+fn daemon_killed_while_stopping_and_removing_containers() {
     apart(|| crash_everywhere("ending"));
 }
 
 #[test]
-fn a_daemon_killed_while_containers_change() {
+fn daemon_killed_while_changing_containers() {
     apart(|| crash_everywhere("changing"));
 }
 
 #[test]
-fn a_daemon_killed_while_images_come_and_go() {
+fn daemon_killed_while_adding_and_removing_images() {
     apart(|| crash_everywhere("images"));
 }
 
 #[test]
-fn a_daemon_killed_while_volumes_and_networks_come_and_go() {
+fn daemon_killed_while_adding_and_removing_volumes_and_networks() {
     apart(|| crash_everywhere("surroundings"));
 }
 
 #[test]
-fn a_shim_killed_while_its_container_comes_changes_and_goes() {
+fn shim_killed_at_each_step_of_the_container_lifecycle() {
     apart(shims::killed_at_every_step);
 }
 
@@ -199,11 +199,11 @@ fn a_shim_killed_at_any_moment_of_a_start() {
 }
 
 #[test]
-fn a_killed_shim_lets_policies_apply() {
+fn restart_policies_apply_after_a_shim_is_killed() {
     apart(shims::killed_under_a_policy);
 }
 
-/// The names of the crash points below a directory.
+/// The names of the crash points under a directory.
 fn points_in(directory: &Path, found: &mut Vec<String>) {
     for entry in std::fs::read_dir(directory).unwrap() {
         let path = entry.unwrap().path();
@@ -237,7 +237,7 @@ fn every_point_belongs_to_a_group_that_must_reach_it() {
     let all: BTreeSet<&String> = points.iter().collect();
     assert!(all.len() > 50, "{all:?}");
     assert_eq!(all.len(), points.len(), "two points have one name");
-    // Only a cluster transfers volumes: see `e2e/moves.rs`.
+    // Only a cluster transfers volumes. See `e2e/moves.rs`.
     let is_here = |point: &&String| !point.starts_with("transfer.");
     let without: Vec<_> = all.into_iter().filter(is_here).filter(|point| group_of(point).is_none()).collect();
     assert!(without.is_empty(), "add {without:?} to a group of `scenarios.rs`");

@@ -6,23 +6,24 @@ use stack_testkit::root::busybox_tar;
 
 use super::world::{Gone, Seen, World};
 
-/// Something that is done to a host.
+/// An operation on a host.
 pub type Step = fn(&Host) -> Result<(), Gone>;
 
-/// One change of a host.
+/// One change to a host.
 pub struct Scenario {
     pub name: &'static str,
-    /// What is there before.
+    /// The setup.
     pub before: Step,
     /// The change.
     pub act: Step,
-    /// What may be so beside "as before" and "all of it": what is seen when this is done after the change.
+    /// Acceptable outcomes besides "unchanged" and "complete": the states reached by running these steps after the
+    /// change.
     pub or: &'static [Step],
-    /// What need not be as before or as after: lines of what is seen that begin so.
+    /// Prefixes of snapshot lines that may match neither the before nor the after state.
     pub ignored: &'static [&'static str],
 }
 
-/// What a start makes once, and the container keeps until it is removed.
+/// Files that the first start creates and that the container keeps until it is removed.
 const OWN: &[&str] = &[
     "file state/containers/#/exit.json",
     "file state/containers/#/hostname",
@@ -33,11 +34,11 @@ const OWN: &[&str] = &[
     "file state/volumes/#own_anonymous",
     "volume #own_anonymous",
 ];
-/// Content that came may stay until images are removed the next time: trying again is shorter then.
+/// Downloaded content may remain until the next image removal, which speeds up a retry.
 const CONTENT: &[&str] = &["file state/images/blobs/", "file state/images/layers/"];
-/// Steps that ended before the crash, and what their containers left for others.
+/// Steps that finished before the crash, and shared files that their containers created.
 const STEPS: &[&str] = &["file state/images/blobs/", "file state/images/layers/", "file state/seccomp/#"];
-/// Further processes are known, or not, as long as their container runs.
+/// Execs may or may not be remembered while their container is running.
 const EXECS: &[&str] = &["file run/containers/#/exec"];
 
 const NOTHING: Step = |_| Ok(());
@@ -56,7 +57,7 @@ impl Scenario {
     }
 }
 
-/// Containers come.
+/// Creating containers.
 pub const MAKING: &[Scenario] = &[
     Scenario::new("create", NOTHING, |host| host.create("subject", json!({}))),
     Scenario::new("start", |host| host.create("subject", everything()), |host| host.start("subject"))
@@ -73,7 +74,7 @@ pub const MAKING: &[Scenario] = &[
     .ignoring(OWN),
 ];
 
-/// Containers end and go.
+/// Stopping and removing containers.
 pub const ENDING: &[Scenario] = &[
     Scenario::new(
         "stop",
@@ -90,7 +91,7 @@ pub const ENDING: &[Scenario] = &[
         |host| host.run("subject", json!({"HostConfig": {"RestartPolicy": {"Name": "unless-stopped"}}})),
         |host| host.kill("subject"),
     )
-    // It was killed, and nobody had heard yet that it should stay so.
+    // It was killed before the daemon recorded that it should stay stopped.
     .or(&[|host| host.start("subject")]),
     Scenario::new("end", |host| host.create("subject", json!({"Cmd": ["true"]})), |host| host.start("subject"))
         .ignoring(OWN),
@@ -120,14 +121,14 @@ pub const ENDING: &[Scenario] = &[
         |host| host.run("subject", everything()),
         |host| host.request("DELETE", "/containers/subject?force=1&v=1"),
     )
-    // It was ended first, and nobody had noted yet that it goes.
+    // It was stopped before the daemon recorded its removal.
     .or(&[|host| {
         host.run("subject", everything())?;
         host.kill("subject")
     }]),
 ];
 
-/// Containers that run are changed.
+/// Changing running containers.
 pub const CHANGING: &[Scenario] = &[
     Scenario::new(
         "rename",
@@ -169,7 +170,7 @@ pub const CHANGING: &[Scenario] = &[
     ),
 ];
 
-/// Images come and go.
+/// Adding and removing images.
 pub const IMAGES: &[Scenario] = &[
     Scenario::new(
         "commit",
@@ -180,7 +181,7 @@ pub const IMAGES: &[Scenario] = &[
         |host| host.post("/commit?container=subject&repo=committed&tag=1", &Value::Null),
     )
     .ignoring(CONTENT),
-    // Finished steps stay for the next build.
+    // Finished steps are kept for the next build.
     Scenario::new("build", NOTHING, Host::build).ignoring(STEPS),
     Scenario::new("push", NOTHING, |host| {
         host.post(&format!("/images/{}/push?tag=base", host.repository()), &Value::Null)
@@ -205,7 +206,7 @@ pub const IMAGES: &[Scenario] = &[
     ),
 ];
 
-/// Volumes and networks come and go.
+/// Adding and removing volumes and networks.
 pub const SURROUNDINGS: &[Scenario] = &[
     Scenario::new("make a volume", NOTHING, |host| host.post("/volumes/create", &json!({"Name": "made"}))),
     Scenario::new(
@@ -236,8 +237,8 @@ pub const SURROUNDINGS: &[Scenario] = &[
 pub struct Group {
     pub name: &'static str,
     pub scenarios: &'static [Scenario],
-    /// The crash points that they must reach: all of a prefix (`start` for `start.spawned`), or a single one. The latter takes
-    /// precedence over the prefix of another group.
+    /// The crash points they must reach: all with a prefix (`start` for `start.spawned`), or a single one. A single one
+    /// takes precedence over another group's prefix.
     pub reaches: &'static [&'static str],
 }
 
@@ -261,12 +262,13 @@ pub const GROUPS: [Group; 5] = [
     Group { name: "surroundings", scenarios: SURROUNDINGS, reaches: &["attach.child", "network", "volume"] },
 ];
 
-/// A network of macvlan on the link that every host here has.
+/// A macvlan network on the parent interface that every test host has.
 fn on_a_link() -> Value {
     json!({"Name": "made", "Driver": "macvlan", "Options": {"parent": "parent0"}})
 }
 
-/// A container that has one of each: networks with and without names, a port, volumes of all kinds, a filter of its own.
+/// A container with one of everything: networks with and without DNS, a port, all kinds of volumes, and a custom
+/// seccomp filter.
 fn everything() -> Value {
     json!({
         "Volumes": {"/anonymous": {}},
@@ -288,13 +290,13 @@ fn with(mut config: Value, host_config: Value) -> Value {
     config
 }
 
-/// A world with a registry and what every scenario may use.
+/// A test host with a registry and the fixtures that every scenario may use.
 pub struct Host {
     pub world: World,
     registry: Registry,
-    /// The container that nothing happens to.
+    /// A container that no scenario touches.
     bystander: i64,
-    /// What there is when nothing is done.
+    /// The baseline snapshot.
     pub clean: Seen,
 }
 
@@ -323,7 +325,7 @@ impl Host {
         let mounted = json!({"type": "tmpfs", "device": "tmpfs"});
         self.post("/volumes/create", &json!({"Name": "mounted", "DriverOpts": mounted}))?;
         self.run("bystander", with(json!({"HostConfig": {}}), json!({"NetworkMode": "shared"})))?;
-        // Whatever is made once and kept, such as the usual network.
+        // Create the objects that are made once and then kept, such as the default network.
         self.run("subject", json!({}))?;
         self.bystander = self.world.pid("bystander");
         self.clear();
@@ -340,7 +342,7 @@ impl Host {
             && std::path::Path::new(&format!("/proc/{}", self.bystander)).exists()
     }
 
-    /// Takes away whatever a scenario has made.
+    /// Removes everything that a scenario created.
     pub fn clear(&self) {
         let names = |path: &str, list: &str, key: &str| -> Vec<String> {
             let answer = self.world.get(path);
@@ -363,7 +365,7 @@ impl Host {
         }
         self.world.request("POST", "/build/prune", None).expect("the daemon runs");
         self.world.request("POST", "/images/prune", None).expect("the daemon runs");
-        // A compiled filter is kept for the next container that wants it.
+        // A compiled filter is cached for the next container that needs it.
         for filter in std::fs::read_dir(self.world.path().join("state/seccomp")).into_iter().flatten() {
             std::fs::remove_file(filter.unwrap().path()).unwrap();
         }
@@ -394,12 +396,12 @@ impl Host {
         self.start(name)
     }
 
-    /// Kills a container and waits for its end.
+    /// Kills a container and waits for it to exit.
     fn kill(&self, name: &str) -> Result<(), Gone> {
         self.post(&format!("/containers/{name}/kill"), &Value::Null)?;
         let path = format!("/containers/{name}/wait");
         match self.world.ask("POST", &path, None) {
-            // It may have gone with its end.
+            // It may have been auto-removed on exit.
             Ok(_) => Ok(()),
             Err(error) => Err(Gone(error.to_string())),
         }

@@ -1,5 +1,6 @@
-//! Kills the shim of a container at every step of the daemon, and at any moment of a start. The processes of the container end
-//! with it, the end is reported with a reason, restart policies apply, and the container can be started again and removed.
+//! Kills a container's shim at every step of the daemon, and at arbitrary times during a start. The container's
+//! processes must die with it, the exit must be reported with a reason, restart policies must apply, and the container
+//! must remain startable and removable.
 
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
@@ -12,7 +13,7 @@ use super::play;
 use super::scenarios::{GROUPS, Host, Scenario};
 use super::world::{Gone, PATIENCE};
 
-/// The scenarios in which a container has a shim at some time.
+/// The scenarios in which a container has a shim at some point.
 const MEANT: [&str; 12] = [
     "start",
     "start again",
@@ -28,7 +29,7 @@ const MEANT: [&str; 12] = [
     "disconnect",
 ];
 
-/// What the daemon does with a container after it has answered begins sooner than that.
+/// Any work that the daemon does on a container after responding starts within this time.
 const AFTERWARDS: Duration = Duration::from_secs(1);
 
 fn scenario(name: &str) -> &'static Scenario {
@@ -36,24 +37,24 @@ fn scenario(name: &str) -> &'static Scenario {
 }
 
 fn inspect(host: &Host) -> Option<Value> {
-    // It may have another name by now, and the bystander is not meant.
+    // It may have been renamed, so take any container except the bystander.
     let all = host.world.get("/containers/json?all=1");
     let id = all.as_array().unwrap().iter().find(|one| one["Names"][0] != "/bystander")?["Id"].as_str()?.to_owned();
     let (status, answer) = host.world.ask("GET", &format!("/containers/{id}/json"), None).unwrap();
     (status == 200).then(|| serde_json::from_slice(&answer).unwrap())
 }
 
-/// Kills the shims of a kind that the subject has. How many there were.
+/// Kills the subject's shims of one kind and returns their number.
 fn kill_shims(host: &Host, id: &str, kind: &str) -> usize {
     let shims = host.world.shims(id, kind);
     for shim in &shims {
-        // It may end by itself meanwhile.
+        // It may have exited in the meantime.
         let _ = kill(Pid::from_raw(*shim), Signal::SIGKILL);
     }
     shims.len()
 }
 
-/// Waits until something is so.
+/// Waits until a condition holds.
 fn until(what: &str, mut condition: impl FnMut() -> bool) -> Result<(), String> {
     let deadline = Instant::now() + PATIENCE;
     while !condition() {
@@ -65,7 +66,7 @@ fn until(what: &str, mut condition: impl FnMut() -> bool) -> Result<(), String> 
     Ok(())
 }
 
-/// What must be so after a shim was killed, wherever that was.
+/// Checks the invariants that must hold after a shim was killed at any point.
 fn settles(host: &mut Host, id: &str) -> Result<(), String> {
     let mut seen = Value::Null;
     let settled = until("the container is at rest", || {
@@ -88,7 +89,7 @@ fn settles(host: &mut Host, id: &str) -> Result<(), String> {
     Ok(())
 }
 
-/// What a container says that ended because its shim was killed: with Docker's code where it had not begun.
+/// Checks the state reported by a container whose shim was killed. If it had not started, it has Docker's exit code.
 fn says_why(found: &Value) -> Result<(), String> {
     let state = &found["State"];
     let is_told = state["Status"] == "exited"
@@ -97,7 +98,7 @@ fn says_why(found: &Value) -> Result<(), String> {
     if is_told { Ok(()) } else { Err(format!("the end is not told: {state}")) }
 }
 
-/// It can be started again where it is still there, and leaves nothing when it is removed.
+/// Checks that the container can be restarted if it still exists, and leaves nothing behind when removed.
 fn goes_on(host: &mut Host) -> Result<(), String> {
     let mut wrong = Ok(());
     if let Some(found) = inspect(host) {
@@ -111,13 +112,13 @@ fn goes_on(host: &mut Host) -> Result<(), String> {
     let clean = host.clean.clone();
     if let Err(seen) = host.world.becomes(&[&clean], PATIENCE) {
         wrong = wrong.and(Err(format!("left when all is removed: {}", seen.against(&clean))));
-        // What comes after is judged by itself.
+        // Reset the baseline, so that later cases are judged independently.
         host.clean = seen;
     }
     wrong
 }
 
-/// What became of one time: whether the daemon stood still at the point, and whether there was a shim to kill.
+/// The result of one run: whether the daemon paused at the point, and whether there was a shim to kill.
 struct Killed {
     held: bool,
     any: bool,
@@ -132,7 +133,7 @@ fn killed_at(host: &mut Host, scenario: &Scenario, point: &str, kind: &str) -> R
     let shared = &*host;
     let (killed, answer) = std::thread::scope(|scope| {
         let act = scope.spawn(|| (scenario.act)(shared));
-        // Some points are come by soon after the answer.
+        // Some points are reached shortly after the response.
         let mut answered = None;
         let held = until("the daemon comes by", || {
             let is_over = act.is_finished() && answered.get_or_insert_with(Instant::now).elapsed() > AFTERWARDS;
@@ -148,7 +149,7 @@ fn killed_at(host: &mut Host, scenario: &Scenario, point: &str, kind: &str) -> R
         settles(host, &id)?;
         let Some(found) = inspect(host) else { return Ok(killed) };
         let is_over = found["State"]["Status"] == "exited";
-        // One that has ended before, or was ended by a signal at the same time, has told how by itself.
+        // A container that exited earlier, or was signaled at the same time, has reported its own status.
         if killed.any
             && kind == "run"
             && is_over
@@ -166,7 +167,7 @@ fn killed_at(host: &mut Host, scenario: &Scenario, point: &str, kind: &str) -> R
     outcome.and_then(|killed| more.map(|()| killed))
 }
 
-/// Everywhere that the daemon comes by in these scenarios.
+/// Kills the shim at every point that the daemon reaches in these scenarios.
 pub fn killed_at_every_step() {
     let mut host = Host::make("shims");
     let (mut failures, mut count, mut points_held, mut points_all) = (Vec::new(), 0, 0, 0);
@@ -189,12 +190,12 @@ pub fn killed_at_every_step() {
     }
     assert!(failures.is_empty(), "{count} kills:\n{}", failures.join("\n"));
     assert!(count > 20, "only {count} times there was a shim");
-    // Some are come by after the answer, when nobody waits any more.
+    // Some points are reached after the response, when the test is no longer waiting.
     assert!(points_held * 10 >= points_all * 9, "the daemon stood still at {points_held} of {points_all} points only");
     eprintln!("{count} shims were killed");
 }
 
-/// Of a start: the shim makes namespaces and mounts meanwhile, of which the daemon sees nothing.
+/// Kills the shim at arbitrary times during a start, while it sets up namespaces and mounts that the daemon cannot see.
 pub fn killed_at_any_moment() {
     let mut host = Host::make("moments");
     let (mut failures, mut refused, mut acknowledged) = (Vec::new(), 0, 0);
@@ -233,7 +234,7 @@ pub fn killed_at_any_moment() {
     eprintln!("{refused} starts were refused, {acknowledged} containers ended");
 }
 
-/// What a container's policy says of its end.
+/// Checks that the restart policy applies to such an exit.
 pub fn killed_under_a_policy() {
     let mut host = Host::make("policies");
     host.run("subject", json!({"HostConfig": {"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": 2}}}))

@@ -1,5 +1,5 @@
-//! A host for these tests: a `stackd` with its own network namespace, control groups and directories. Everything is removed at
-//! the end, also after a failure.
+//! A test host: a `stackd` with its own network namespace, cgroups and directories. Everything is removed at the end,
+//! even after a failure.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -17,14 +17,14 @@ use nix::unistd::Pid;
 use serde_json::Value;
 use stack_testkit::namespaced::programs;
 
-/// No wait of these tests is longer, however busy the machine.
+/// The timeout for every wait, generous enough for a busy machine.
 pub const PATIENCE: Duration = Duration::from_secs(60);
-/// How long nothing may change before a host counts as at rest.
+/// How long a host must stay unchanged to count as settled.
 const REST: Duration = Duration::from_millis(120);
-/// How the bridges are called.
+/// The name prefix of bridges.
 const PREFIX: &str = "crash";
 
-/// The daemon went away before it had answered, and how that was noticed.
+/// The daemon died before responding. Holds the error that showed it.
 #[derive(Debug)]
 pub struct Gone(#[allow(dead_code, reason = "told where nobody killed it")] pub String);
 
@@ -32,20 +32,20 @@ pub struct Gone(#[allow(dead_code, reason = "told where nobody killed it")] pub 
 pub struct World {
     place: tempfile::TempDir,
     group: String,
-    /// The difference of the daemon's clock.
+    /// The offset of the daemon's clock.
     clock: Option<&'static str>,
     daemon: Option<Child>,
-    /// Of each hierarchy: the group above the containers'.
+    /// The containers' parent cgroup in each hierarchy.
     groups: Vec<PathBuf>,
-    /// The daemon may refuse what is asked of it, as somebody kills what it works with.
+    /// Whether requests may fail, because the test kills processes that the daemon depends on.
     pub may_refuse: AtomicBool,
 }
 
 impl World {
-    /// Moves this thread into a network of its own and starts a daemon there.
+    /// Moves this thread into a new network namespace and starts a daemon there.
     pub fn make(name: &str) -> Self {
         Self::with(name, None, |place| {
-            // EROFS layers have more steps to crash in: their mounts.
+            // EROFS layers add more crash points, for their mounts.
             format!(
                 "state_dir = {:?}\nrun_dir = {:?}\nimages.layers = \"erofs\"\n",
                 place.join("state"),
@@ -54,11 +54,11 @@ impl World {
         })
     }
 
-    /// The same with other settings, which may put something into the directories `state` and `run` first.
+    /// Like `make`, with custom settings. The callback may populate the `state` and `run` directories first.
     pub fn with(name: &str, clock: Option<&'static str>, settings: impl FnOnce(&Path) -> String) -> Self {
         nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).unwrap();
         run(Command::new("ip").args(["link", "set", "lo", "up"]));
-        // What a network of macvlan is on.
+        // The parent interface for macvlan networks.
         run(Command::new("ip").args(["link", "add", "parent0", "type", "veth", "peer", "name", "beyond0"]));
         run(Command::new("ip").args(["address", "add", "192.0.2.10/24", "dev", "parent0"]));
         let group = format!("stack-crash-{name}-{}", std::process::id());
@@ -83,13 +83,14 @@ impl World {
         self.path().join("points").join(name)
     }
 
-    /// Starts the daemon and waits until it answers.
+    /// Starts the daemon and waits until it responds.
     pub fn start(&mut self) {
         let log = File::options().create(true).append(true).open(self.path().join("log")).unwrap();
         let program = programs().join("stackd");
         let mut command = Command::new(program);
         if let Some(clock) = self.clock {
-            // Only its library: the program `faketime` would stay the parent, and a kill would miss the daemon.
+            // Use only the library, because the `faketime` program would remain the parent and a kill would miss the
+            // daemon.
             let library = run(Command::new("faketime").args(["-f", "+0", "printenv", "LD_PRELOAD"]));
             command.env("LD_PRELOAD", library.trim()).env("FAKETIME", clock).env("DONT_FAKE_MONOTONIC", "1");
         }
@@ -113,7 +114,7 @@ impl World {
         }
     }
 
-    /// Ends the daemon without a word and starts it again.
+    /// Kills the daemon and starts it again.
     pub fn restart(&mut self) {
         let mut daemon = self.daemon.take().unwrap();
         daemon.kill().unwrap();
@@ -127,43 +128,43 @@ impl World {
         lines[lines.len().saturating_sub(30)..].join("\n")
     }
 
-    /// From now on the points that are come by are noted.
+    /// Starts recording the crash points that are reached.
     pub fn note_points(&self) {
         fs::write(self.point_file("reached"), "").unwrap();
     }
 
-    /// The points that were come by since, in order.
+    /// The crash points recorded so far, in order.
     pub fn noted_points(&self) -> Vec<String> {
         let text = fs::read_to_string(self.point_file("reached")).unwrap();
         fs::remove_file(self.point_file("reached")).unwrap();
         text.lines().map(str::to_owned).collect()
     }
 
-    /// The daemon ends when it comes by this point for the `times`th time from now on.
+    /// Makes the daemon crash when it reaches this point for the `times`th time from now.
     pub fn arm(&self, point: &str, times: usize) {
         fs::write(self.point_file("armed.new"), format!("{point} {times}\n")).unwrap();
         fs::rename(self.point_file("armed.new"), self.point_file("armed")).unwrap();
     }
 
-    /// The daemon stands still when it comes by this point for the `times`th time from now on.
+    /// Makes the daemon pause when it reaches this point for the `times`th time from now.
     pub fn hold(&self, point: &str, times: usize) {
         fs::write(self.point_file("held.new"), format!("{point} {times}\n")).unwrap();
         fs::rename(self.point_file("held.new"), self.point_file("held")).unwrap();
     }
 
-    /// Whether it stands there.
+    /// Whether the daemon is paused at the point.
     pub fn is_held(&self) -> bool {
         self.point_file("holding").exists()
     }
 
-    /// It goes on, or is held no more.
+    /// Resumes the daemon, or cancels a pending pause.
     pub fn release(&self) {
         for name in ["held", "holding"] {
             let _ = fs::remove_file(self.point_file(name));
         }
     }
 
-    /// The shims of a container: of its first process (`run`), or of a further one (`exec`).
+    /// A container's shims, either for its main process (`run`) or for execs (`exec`).
     pub fn shims(&self, container: &str, kind: &str) -> Vec<i32> {
         let place = self.path().to_str().unwrap();
         let is_meant = |pid: &i32| {
@@ -176,7 +177,7 @@ impl World {
         pids_of(place).into_iter().filter(is_meant).collect()
     }
 
-    /// The processes in the control groups of a container.
+    /// The processes in a container's cgroups.
     pub fn members(&self, container: &str) -> Vec<i32> {
         assert!(!self.groups.is_empty(), "`see` finds the cgroups, and a container must have run before");
         let all = self.groups.iter().flat_map(|parent| directories(parent));
@@ -191,7 +192,7 @@ impl World {
         members
     }
 
-    /// Whether the daemon ended where it was armed to.
+    /// Whether the daemon crashed at the armed point.
     pub fn has_crashed(&mut self, patience: Duration) -> bool {
         let deadline = Instant::now() + patience;
         let ended = loop {
@@ -205,7 +206,7 @@ impl World {
         ended.as_ref().and_then(ExitStatus::signal) == Some(libc::SIGKILL)
     }
 
-    /// One request to the daemon's Docker socket: status and body.
+    /// Sends a request to the daemon's Docker socket and returns the status and body.
     pub fn ask(&self, method: &str, path: &str, body: Option<(&str, &[u8])>) -> io::Result<(u16, Vec<u8>)> {
         let mut stream = UnixStream::connect(self.path().join("run/docker.sock"))?;
         stream.set_read_timeout(Some(PATIENCE))?;
@@ -229,7 +230,7 @@ impl World {
         Ok((status, body))
     }
 
-    /// One request that the daemon must grant, unless it goes away meanwhile.
+    /// Sends a request that must succeed unless the daemon dies.
     pub fn request(&self, method: &str, path: &str, body: Option<(&str, &[u8])>) -> Result<Value, Gone> {
         let (status, answer) =
             self.ask(method, path, body).map_err(|error| Gone(format!("{method} {path}: {error}")))?;
@@ -252,19 +253,19 @@ impl World {
         self.request("GET", path, None).expect("the daemon runs")
     }
 
-    /// Asks for the end of something that may be gone.
+    /// Deletes an object that may already be gone.
     pub fn delete(&self, path: &str) {
         let (status, text) = self.ask("DELETE", path, None).expect("the daemon runs");
         let text = String::from_utf8_lossy(&text);
         assert!(matches!(status, 200..=299 | 404), "DELETE {path}: {status} {text}\n{}", self.log());
     }
 
-    /// The first process of a container that runs.
+    /// The PID of a running container's main process.
     pub fn pid(&self, container: &str) -> i64 {
         self.get(&format!("/containers/{container}/json"))["State"]["Pid"].as_i64().unwrap()
     }
 
-    /// What there is, once nothing changes any more.
+    /// Takes a snapshot once the host has settled.
     pub fn at_rest(&mut self) -> Seen {
         let deadline = Instant::now() + PATIENCE;
         let mut before = self.see();
@@ -279,7 +280,7 @@ impl World {
         }
     }
 
-    /// What there is becomes one of these before long.
+    /// Waits until the host matches one of these snapshots.
     pub fn becomes(&mut self, expected: &[&Seen], patience: Duration) -> Result<(), Seen> {
         let deadline = Instant::now() + patience;
         loop {
@@ -294,7 +295,7 @@ impl World {
         }
     }
 
-    /// Everything that there is of this host now: what the daemon says, and what the kernel and the disk have.
+    /// Takes a snapshot of the host, from the daemon's API, the kernel and the disk.
     pub fn see(&mut self) -> Seen {
         let mut seen = Seen::default();
         self.see_answers(&mut seen);
@@ -303,7 +304,7 @@ impl World {
         let place = self.path().to_str().unwrap().to_owned();
         let layers = format!("{place}/state/images/layers/");
         let mounts = mounts.lines().filter_map(|line| line.split(' ').nth(4));
-        // Layers are mounted when they are first used, and again after a crash.
+        // Layers are mounted on first use, and again after a crash.
         for mount in mounts.filter(|path| path.starts_with(&place) && !path.starts_with(&layers)) {
             seen.add(format!("mount {}", mount.trim_start_matches(&place)));
         }
@@ -319,7 +320,7 @@ impl World {
         }
         for line in fs::read_to_string("/proc/thread-self/net/dev").unwrap().lines().skip(2) {
             let name = line.split(':').next().unwrap().trim();
-            // A bridge has a number, a container's link has its address.
+            // A bridge's name contains a number, and a container interface's name contains its address.
             let is_bridge = name.strip_prefix(PREFIX).is_some_and(|rest| rest.len() < 5);
             seen.add(if name.starts_with(PREFIX) && !is_bridge { "link".to_owned() } else { format!("link {name}") });
         }
@@ -364,7 +365,7 @@ impl World {
                 let path = entry.path();
                 let short = path.strip_prefix(self.path()).unwrap().to_str().unwrap().to_owned();
                 seen.add(format!("file {short}"));
-                // What is inside of these is not the engine's, or goes with them.
+                // The contents of these directories do not belong to the engine, or are removed with them.
                 let is_content =
                     ["_data", "upper", "work", "logs", "exec", "root"].iter().any(|name| short.ends_with(name));
                 if !is_content && entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -388,7 +389,7 @@ impl Drop for World {
             for group in all.iter().chain([&parent]) {
                 let deadline = Instant::now() + Duration::from_secs(10);
                 while group.exists() && fs::remove_dir(group).is_err() && Instant::now() < deadline {
-                    // What is frozen does not end.
+                    // Frozen processes cannot be killed.
                     let _ = fs::write(group.join("freezer.state"), "THAWED");
                     for pid in fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default().lines() {
                         let _ = kill(Pid::from_raw(pid.parse().unwrap()), Signal::SIGKILL);
@@ -401,7 +402,7 @@ impl Drop for World {
             let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
         }
         let mounts = fs::read_to_string("/proc/thread-self/mountinfo").unwrap_or_default();
-        // Its directories can also be mounted elsewhere, with further mounts below.
+        // Its directories may also be mounted elsewhere, with submounts.
         let fields = |line: &str| Some((line.split(' ').nth(3)?.to_owned(), line.split(' ').nth(4)?.to_owned()));
         let mounts: Vec<(String, String)> = mounts.lines().filter_map(fields).collect();
         let elsewhere =
@@ -414,7 +415,7 @@ impl Drop for World {
     }
 }
 
-/// What there is of a host: a line for each thing, with how many there are of them. Names that are drawn are left out.
+/// A snapshot of a host: one line per object, with a count. Generated names are omitted.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Seen(BTreeMap<String, u32>);
 
@@ -423,7 +424,7 @@ impl Seen {
         *self.0.entry(without_drawn(&line)).or_default() += 1;
     }
 
-    /// Nothing is left of the last run of a container that does not run.
+    /// Whether nothing is left from the last run of a stopped container.
     fn is_cleared_up(&self) -> bool {
         let count = |is_meant: &dyn Fn(&str) -> bool| -> u32 {
             self.0.iter().filter(|(line, _)| is_meant(line)).map(|(_, count)| count).sum()
@@ -432,13 +433,13 @@ impl Seen {
         count(&|line| line.starts_with("container ") && runs(line)) == count(&|line| line == "file run/containers/#")
     }
 
-    /// The same without what lines that begin so tell.
+    /// A copy without the lines that have these prefixes.
     pub fn without(&self, beginnings: &[&str]) -> Self {
         let is_kept = |line: &String| !beginnings.iter().any(|beginning| line.starts_with(beginning));
         Self(self.0.iter().filter(|(line, _)| is_kept(line)).map(|(line, count)| (line.clone(), *count)).collect())
     }
 
-    /// What is different from another.
+    /// The differences from another snapshot.
     pub fn against(&self, other: &Self) -> Difference {
         let mut lines = Vec::new();
         for line in self.0.keys().chain(other.0.keys().filter(|line| !self.0.contains_key(*line))) {
@@ -453,7 +454,7 @@ impl Seen {
     }
 }
 
-/// What is different between two hosts.
+/// The differences between two snapshots.
 pub struct Difference(pub Vec<String>);
 
 impl fmt::Display for Difference {
@@ -462,7 +463,7 @@ impl fmt::Display for Difference {
     }
 }
 
-/// Addresses, and identifiers of twelve digits and more, are other ones each time.
+/// Masks addresses and ids of twelve or more digits, which differ on every run.
 fn without_drawn(line: &str) -> String {
     let mut plain = String::new();
     let is_part = |character: char| character.is_ascii_hexdigit() || character == '.';
@@ -492,7 +493,7 @@ fn chunks(mut rest: &[u8]) -> Option<Vec<u8>> {
     }
 }
 
-/// Every directory of this name in the control groups.
+/// Every cgroup directory with this name.
 fn groups(name: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut left = vec![PathBuf::from("/sys/fs/cgroup")];
@@ -539,7 +540,7 @@ fn processes_of(text: &str) -> Vec<Vec<String>> {
     pids_of(text).into_iter().map(arguments).filter(|words| words[0].ends_with("stack-shim")).collect()
 }
 
-/// What a program says that must succeed.
+/// Runs a program that must succeed and returns its output.
 pub fn run(command: &mut Command) -> String {
     let output = command.output().unwrap();
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));

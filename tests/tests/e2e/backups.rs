@@ -1,4 +1,4 @@
-//! Backups of volumes and of the cluster by their schedules.
+//! Scheduled backups of volumes and of the cluster.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -28,7 +28,7 @@ fn deploy(cluster: &NamespacedCluster, rest: &str) {
     cluster.wait_ready("shop/db", 1);
 }
 
-/// Lets the midnight after `days` more days pass, and waits for its backup.
+/// Advances the clock past midnight, `days` days ahead, and waits for the backup.
 fn back_up(cluster: &NamespacedCluster, clock: &Clock, days: u64) {
     let last = || cluster.json(&["volume", "ls"])[0]["backup"].clone();
     let before = last();
@@ -81,7 +81,7 @@ fn backups_of_a_new_volume_do_not_remove_those_of_a_lost_one() {
     cluster.down();
 }
 
-/// A bucket whose key can only write. Sends the first line of each upload.
+/// A bucket with a write-only key. Sends the first line of each upload to `uploads`.
 fn serve_write_only(listener: &TcpListener, uploads: &mpsc::Sender<String>) {
     for stream in listener.incoming() {
         let mut stream = BufReader::new(stream.unwrap());
@@ -100,7 +100,7 @@ fn serve_write_only(listener: &TcpListener, uploads: &mpsc::Sender<String>) {
 }
 
 #[test]
-fn a_bucket_is_written_with_a_key_that_no_service_has_and_that_cannot_delete() {
+fn bucket_works_with_a_write_only_key_that_no_service_has() {
     let clock = Clock::new();
     let cluster = cluster(1, 1, &["--stackd", &clock.stackd()]);
     let [a, b, c, _] = cluster.host("node1").address.octets();
@@ -129,7 +129,7 @@ fn a_host_that_is_down_does_not_prevent_the_backup_of_another() {
     );
     cluster.stack_ok(&["deploy", "--detach", &cluster.file("shop.yml", &format!("{SERVICE}{rest}"))]);
     cluster.wait_ready("shop/db", 2);
-    // The leader asks the hosts in the order of their ids.
+    // The leader contacts the hosts in id order.
     let nodes = cluster.json(&["node", "ls"]);
     let id = |name: &&str| {
         let node = nodes.as_array().unwrap().iter().find(|node| node["name"] == *name).unwrap();
@@ -148,7 +148,7 @@ fn a_host_that_is_down_does_not_prevent_the_backup_of_another() {
     cluster.down();
 }
 
-/// A cluster that keeps one daily backup of its state. It makes up for the last midnight at once.
+/// A cluster that keeps one daily backup of its state. It immediately catches up on the last midnight.
 fn cluster_with_backups(scratch: &Path, directory: &Path) -> NamespacedCluster {
     let recipients = scratch.join("recipients");
     std::fs::write(&recipients, "age1t7rxyev2z3rw82stdlrrepyc39nvn86l5078zqkf5uasdy86jp6svpy7pa\n").unwrap();
@@ -183,7 +183,7 @@ fn doctor_reports_a_failed_backup_of_the_cluster() {
     let cluster = cluster_with_backups(scratch.path(), &scratch.path().join("recipients/below-a-file"));
     cluster.wait("a finding", || {
         let output = cluster.stack(&["doctor"]);
-        let is_reported = !output.status.success() && text(&output).contains("the last backup of the cluster failed");
+        let is_reported = !output.status.success() && text(&output).contains("the last cluster backup failed");
         if is_reported { Ok(()) } else { Err(text(&output)) }
     });
     cluster.wait("an event", || {
@@ -196,7 +196,7 @@ fn doctor_reports_a_failed_backup_of_the_cluster() {
     cluster.down();
 }
 
-/// A key pair for this test alone.
+/// A key pair used only by this test.
 pub const RECIPIENT: &str = "age1y7gyatha8uect5ndkhzmuk6hyty2l84m2p4xwwdn8lmcqg2ljgmsxmx6dw";
 pub const IDENTITY: &str = "AGE-SECRET-KEY-19QKXFJUU4CWW5096WM3CGQLCA8CLRRWRH2YMZ5DCEYD4LQPLY9GSPF6WKR";
 
@@ -233,7 +233,7 @@ fn a_destroyed_host_returns_with_its_rows_and_images_from_encrypted_backups() {
     std::fs::write(backups.join(&name), &sealed[..sealed.len() - 1]).unwrap();
     let restore = ["backup", "restore", "shop_rows", "--identity-file", &identity];
     let cut = cluster.stack(&restore);
-    assert!(!cut.status.success() && text(&cut).contains("cut short"), "{}", text(&cut));
+    assert!(!cut.status.success() && text(&cut).contains("corrupt or truncated"), "{}", text(&cut));
     cluster.wait("the old data", || {
         let found = text(&cluster.stack(&["exec", "shop/db", "cat", "/data/rows"]));
         if found.contains("later") { Ok(()) } else { Err(found) }

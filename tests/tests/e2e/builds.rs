@@ -1,4 +1,4 @@
-//! Images that stack files build: on one host, for all.
+//! Images that stack files build on one host for the whole cluster.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -13,7 +13,7 @@ use crate::cluster;
 use crate::forwarder::Forwarder;
 use crate::troubles::gateway;
 
-/// The files of an application with a page.
+/// The files of an application that serves a page.
 struct Project<'a> {
     cluster: &'a NamespacedCluster,
     directory: PathBuf,
@@ -53,7 +53,7 @@ impl Project<'_> {
         std::fs::write(path, content).expect("written");
     }
 
-    /// Runs a command on the stack file, and returns all that it prints.
+    /// Runs a command on the stack file and returns all its output.
     fn run(&self, words: &[&str], succeeds: bool) -> String {
         let file = self.directory.join("app.yml").display().to_string();
         let output = self.cluster.stack(&[words, &[&file]].concat());
@@ -61,7 +61,7 @@ impl Project<'_> {
         text(&output)
     }
 
-    /// Waits until every host serves a page. Each asks its own task.
+    /// Waits until every host serves a page from its own task.
     fn serves(&self, page: &str) {
         for host in self.cluster.hosts() {
             self.cluster.wait(&format!("page {page:?} on {}", host.name), || {
@@ -74,14 +74,14 @@ impl Project<'_> {
     }
 }
 
-/// The host that built, by what a command printed.
+/// Extracts the build host from a command's output.
 fn builder(printed: &str) -> &str {
-    let rest = printed.split_once("builds on ").map(|(_, rest)| rest);
+    let rest = printed.split_once("building on ").map(|(_, rest)| rest);
     rest.and_then(|rest| rest.split(',').next()).unwrap_or_else(|| panic!("no build in {printed}"))
 }
 
 #[test]
-fn unchanged_sources_change_nothing_without_the_host_that_built() {
+fn unchanged_sources_are_not_rebuilt_without_the_build_host() {
     let cluster = cluster(3, 3, &[]);
     let project = Project::new(&cluster);
     let first = project.run(&["deploy"], true);
@@ -162,7 +162,7 @@ fn each_host_gets_the_image_of_its_platform() {
     let cluster = cluster(3, 1, &[]);
     let project = Project::new(&cluster);
     std::fs::copy(stack_testenv::busybox(), project.directory.join("notes/busybox")).expect("busybox");
-    // The test of the other service fails with an image of the wrong platform.
+    // The other service's check fails on an image for the wrong platform.
     project.write(
         "app.yml",
         r#"services:
@@ -201,7 +201,7 @@ fn each_host_gets_the_image_of_its_platform() {
     let again = project.run(&["deploy"], true);
     assert!(again.contains("is up to date") && again.contains("web: nothing has changed"), "{again}");
 
-    // The other host gets the base images of both platforms from this one.
+    // The other host gets the base images for both platforms from this one.
     let former = builder(&first);
     cluster.stack_ok(&["node", "drain", former]);
     project.write("page/index.html", "two\n");
@@ -245,7 +245,7 @@ fn a_deploy_builds_what_changed_and_every_host_runs_it() {
 }
 
 #[test]
-fn builds_have_secrets_further_contexts_and_images_of_other_services() {
+fn builds_can_use_secrets_named_contexts_and_other_services_images() {
     let cluster = cluster(2, 1, &[]);
     let project = Project::new(&cluster);
     project.write("token", "s3cret");
@@ -310,7 +310,7 @@ fn steps_use_ssh_agents_and_keys_of_the_client() {
     project.run(&["deploy"], true);
     project.serves("keys: 1\n");
 
-    // The agent of the user, which is not there.
+    // The user's default agent, which is not running.
     project.write("app.yml", &stack_file.replace("context: .,", "context: ., ssh: default, no_cache: true,"));
     let file = project.directory.join("app.yml").display().to_string();
     let refused = cluster.command(&["build", &file]).env_remove("SSH_AUTH_SOCK").output().expect("run");
@@ -319,7 +319,7 @@ fn steps_use_ssh_agents_and_keys_of_the_client() {
 }
 
 #[test]
-fn an_image_that_its_registry_has_is_not_built() {
+fn image_available_in_its_registry_is_not_built() {
     let registry = Registry::start().expect("a registry");
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let cluster = cluster(1, 1, &["--insecure-registry", &format!("gateway:{}", forwarder.port)]);
@@ -332,13 +332,13 @@ fn an_image_that_its_registry_has_is_not_built() {
     let cached = format!("build: {{cache_from: ['{cache}'], cache_to: ['{cache},mode=max'], ");
     project.write("app.yml", &named(1).replace("build: {", &cached));
     let built = project.run(&["deploy"], true);
-    assert!(built.contains("builds on"), "the registry has no such image: {built}");
+    assert!(built.contains("building on"), "the registry has no such image: {built}");
     project.serves("one\nhello\n");
     let tags = format!("http://{}/v2/team/cache/tags/list", registry.address());
     let tags = Command::new("curl").args(["-sf", &tags]).output().expect("curl runs").stdout;
     assert!(String::from_utf8_lossy(&tags).contains(r#""tags":["1"]"#), "the registry has the cache: {built}");
     let results = text(&cluster.stack(&["builder", "du"]));
-    assert!(results.contains("COPY") && results.contains("in all"), "{results}");
+    assert!(results.contains("COPY") && results.contains(" total"), "{results}");
     let pruned = text(&cluster.stack(&["builder", "prune"]));
     assert!(pruned.contains("freed"), "{pruned}");
     assert!(!text(&cluster.stack(&["builder", "du"])).contains("COPY"), "{pruned}");
@@ -353,17 +353,17 @@ fn an_image_that_its_registry_has_is_not_built() {
     registry.put_layers("team/web", "2", &layers, &serde_json::json!({})).expect("the registry takes it");
     project.write("app.yml", &named(2));
     let pulled = project.run(&["deploy"], true);
-    assert!(!pulled.contains("builds on"), "{pulled}");
+    assert!(!pulled.contains("building on"), "{pulled}");
     project.serves("pushed\n");
 
     let built = project.run(&["deploy", "--build"], true);
-    assert!(built.contains("builds on"), "{built}");
+    assert!(built.contains("building on"), "{built}");
     project.serves("one\nhello\n");
     cluster.down();
 }
 
 #[test]
-fn new_bases_and_downloads_are_reasons_to_build() {
+fn new_base_images_and_downloads_trigger_a_build() {
     let registry = Registry::start().expect("a registry");
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let cluster = cluster(1, 1, &["--insecure-registry", &format!("gateway:{}", forwarder.port)]);
@@ -375,7 +375,7 @@ fn new_bases_and_downloads_are_reasons_to_build() {
         }
     };
     let project = Project::new(&cluster);
-    // The first service needs the image of the last one, which only its Dockerfile says.
+    // The first service needs the last one's image, which only its Dockerfile reveals.
     project.write("app.yml", "services:\n  app: {build: app}\n  added: {build: added}\n  base: {build: base}\n");
     project.write("app/Dockerfile", "FROM shop-base\nCOPY . /c\nRUN echo seen $V $(stat -c %h /c/b) $(cat /c/b)\n");
     project.write("app/a", "old");

@@ -1,4 +1,4 @@
-//! A wall clock for `stackd` that a test sets, so that it need not wait for a schedule.
+//! A wall clock for `stackd` that tests can set, to avoid waiting for a schedule.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
@@ -11,11 +11,11 @@ const DAY: u64 = 24 * 60 * 60;
 pub struct Clock(tempfile::TempDir);
 
 impl Clock {
-    /// Starts at the real time: the client would reject a certificate from the future.
+    /// Starts at the real time, because the client would reject a certificate from the future.
     pub fn new() -> Self {
         let clock = Self(tempfile::tempdir().unwrap());
         clock.set_offset(0);
-        // The program `faketime` would stay the parent of the daemon, and get the signals for it.
+        // The `faketime` program would remain the daemon's parent and receive its signals.
         let script = format!(
             "#!/bin/sh\nLD_PRELOAD=$(faketime -f +0 printenv LD_PRELOAD) FAKETIME=$(cat \"${{0%/*}}/offset\") \\\n\
              DONT_FAKE_MONOTONIC=1 exec '{}' \"$@\"\n",
@@ -32,7 +32,8 @@ impl Clock {
         self.0.path().join("stackd").display().to_string()
     }
 
-    /// Three seconds before the next midnight in UTC, and `days` later. Takes effect at the next start of the daemon.
+    /// Sets the clock to three seconds before the next UTC midnight, plus `days`. Takes effect when the daemon next
+    /// starts.
     pub fn set_before_midnight(&self, days: u64) {
         let today = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() % DAY;
         self.set_offset((days * DAY + DAY - today).saturating_sub(3));

@@ -8,7 +8,7 @@ use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::{cluster, web};
 
-/// Runs `stack` on a host, by its daemon's socket.
+/// Runs `stack` on a host through its daemon's socket.
 pub fn on(cluster: &NamespacedCluster, host: &str, arguments: &[&str]) -> Output {
     let socket = cluster.host(host).stackd_socket;
     cluster.command(arguments).env("STACK_SOCKET", socket).output().expect("stack runs")
@@ -24,7 +24,7 @@ fn json(text: &str) -> Value {
     serde_json::from_str(text).unwrap_or_else(|error| panic!("{error}: {text}"))
 }
 
-/// A host that was in no cluster.
+/// Resets a host as if it had never been in a cluster.
 pub fn wipe(cluster: &NamespacedCluster, host: &str) {
     cluster.dev(&["kill", host]);
     let state = cluster.host_directory(host).join("state");
@@ -33,7 +33,7 @@ pub fn wipe(cluster: &NamespacedCluster, host: &str) {
 }
 
 #[test]
-fn a_cluster_is_made_and_joined_by_hand() {
+fn cluster_is_created_and_joined_manually() {
     let cluster = cluster(3, 1, &[]);
     for host in ["node1", "node2", "node3"] {
         wipe(&cluster, host);
@@ -41,15 +41,15 @@ fn a_cluster_is_made_and_joined_by_hand() {
     let address = |host: &str| format!("{}:4600", cluster.host(host).address);
     let outside = on(&cluster, "node1", &["node", "ls"]);
     assert_eq!(outside.status.code(), Some(1), "{}", text(&outside));
-    assert!(text(&outside).contains("in no cluster") && text(&outside).contains("stack cluster init"));
+    assert!(text(&outside).contains("not in a cluster") && text(&outside).contains("stack cluster init"));
 
     let made = json(&on_ok(&cluster, "node1", &["cluster", "init", "--encrypt-networks", "--format", "json"]));
     assert_eq!(made["role"], "controller", "{made}");
     let again = on(&cluster, "node1", &["cluster", "init"]);
     assert_eq!(again.status.code(), Some(1), "{}", text(&again));
-    assert!(text(&again).contains("is a member of the cluster"), "{}", text(&again));
+    assert!(text(&again).contains("is already a member of the cluster"), "{}", text(&again));
 
-    // By a file, and by the environment; a controller by its own token.
+    // Join with a token from a file and from the environment. A controller uses its own token.
     let token = on_ok(&cluster, "node1", &["cluster", "token", "worker", "--quiet"]);
     let file = cluster.file("token", &token);
     let advertise = address("node2");
@@ -70,7 +70,7 @@ fn a_cluster_is_made_and_joined_by_hand() {
     let roles: Vec<_> = nodes.as_array().expect("nodes").iter().map(|node| node["role"].clone()).collect();
     assert_eq!(roles.iter().filter(|role| **role == "controller").count(), 2, "{nodes:#}");
 
-    // Networks that say nothing are as the cluster was told, one that says otherwise is otherwise.
+    // Networks inherit the cluster's default unless they override it.
     for (name, said, encrypted) in [("sealed", None, true), ("open", Some("--encrypted=false"), false)] {
         let mut create = vec!["network", "create", name];
         create.extend(said);
@@ -79,7 +79,7 @@ fn a_cluster_is_made_and_joined_by_hand() {
         assert_eq!(network["encrypted"], encrypted, "{network:#}");
     }
 
-    // A token that was replaced lets nobody in.
+    // A rotated token is no longer accepted.
     let old = on_ok(&cluster, "node1", &["cluster", "token", "worker", "-q"]);
     let new = on_ok(&cluster, "node1", &["cluster", "token", "worker", "--rotate", "-q"]);
     assert_ne!(old, new);
@@ -88,7 +88,7 @@ fn a_cluster_is_made_and_joined_by_hand() {
     let file = cluster.file("old", &old);
     let refused = on(&cluster, "node2", &["cluster", "join", "--token-file", &file, &address("node1")]);
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused));
-    assert!(text(&refused).contains("was replaced since"), "{}", text(&refused));
+    assert!(text(&refused).contains("has been rotated"), "{}", text(&refused));
     assert!(!text(&refused).contains(old.trim()), "a token is no text for logs");
     let file = cluster.file("new", &new);
     on_ok(&cluster, "node2", &["cluster", "join", "--token-file", &file, &address("node1")]);
@@ -113,7 +113,7 @@ fn listings_flags_and_exit_codes() {
     let services = cluster.json(&["services"]);
     assert!(services.as_array().is_some_and(|services| services.len() == 2), "{services:#}");
 
-    // Whatever is printed can be asked for; what is not there is said, with what may be meant.
+    // Every printed name can be looked up, and an unknown one gets a suggestion.
     let rows = cluster.json(&["ps", "shop"]);
     let id = rows[0]["id"].as_str().expect("a task")[..12].to_owned();
     for name in ["shop", "shop/web", "web", "web.1", "shop/web.1", &id] {
@@ -138,7 +138,7 @@ fn listings_flags_and_exit_codes() {
     assert_eq!(drained.status.code(), Some(6), "{}", text(&drained));
     assert!(text(&drained).contains("did you mean `node2`?"), "{}", text(&drained));
 
-    // What a node runs, and what was replaced.
+    // A node's tasks, and replaced tasks.
     let here = cluster.json(&["ps", "--node", "node1"]);
     let here = here.as_array().expect("tasks");
     assert!(!here.is_empty() && here.iter().all(|task| task["node"] == "node1"), "{here:#?}");
@@ -151,13 +151,13 @@ fn listings_flags_and_exit_codes() {
     assert!(all.as_array().is_some_and(|all| all.len() > now), "{all:#}");
     assert_eq!(cluster.stack(&["ps", "--node", "nowhere"]).status.code(), Some(6));
 
-    // Labels come and go.
+    // Adding and removing labels.
     cluster.stack_ok(&["node", "label", "node2", "disk=ssd", "rack=7"]);
     cluster.stack_ok(&["node", "label", "node2", "disk-"]);
     let node = json(&cluster.stack_ok(&["node", "inspect", "node2"]));
     assert_eq!(node["labels"], serde_json::json!({"rack": "7"}), "{node:#}");
 
-    // Registries: the password is nowhere to be seen.
+    // Registry passwords are never shown.
     let mut login = cluster.command(&["registry", "login", "registry.example:5000", "--username", "ann"]);
     let mut login = login.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("runs");
     let mut input = login.stdin.take().expect("a pipe");
@@ -171,7 +171,7 @@ fn listings_flags_and_exit_codes() {
     assert_eq!(cluster.stack(&["registry", "logout", "registry.example:5000"]).status.code(), Some(6));
     assert!(!cluster.logs().contains("hunter2"));
 
-    // A context from its parts.
+    // A context created from its individual parts.
     let exported = json(&cluster.stack_ok(&["context", "export", "carol"]))["remote"].clone();
     let part = |name: &str| cluster.file(&format!("{name}.pem"), exported[name].as_str().expect("PEM"));
     let controller = exported["controllers"][0].as_str().expect("an address").to_owned();
@@ -209,7 +209,7 @@ services:
     assert_eq!(times.len(), 8, "{all}");
     assert!(times.is_sorted(), "merged over hosts by time: {all}");
 
-    // As old as the middle between the early and the late lines.
+    // An age halfway between the early and the late lines.
     let latest = times.last().copied().expect("lines");
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_nanos();
     let since = u64::try_from(now).expect("this century") - latest + 2_000_000_000;
@@ -221,7 +221,7 @@ services:
     let last = cluster.stack_ok(&["logs", "talk/app", "-n", "1"]);
     assert_eq!(last.lines().count(), 2, "{last}");
 
-    // Who follows is let go when there is nothing to come.
+    // A follower exits once no more output can come.
     let mut follower = cluster
         .command(&["logs", "talk", "-f"])
         .stdout(Stdio::piped())
@@ -244,9 +244,9 @@ services:
     cluster.down();
 }
 
-/// A task's output goes where its driver says, is read here all the same, and nobody has to be there for it to run.
+/// A task's output goes to its log driver and is still readable locally. The task runs even without a receiver.
 #[test]
-fn logs_are_sent_and_a_long_line_is_one() {
+fn logs_are_forwarded_and_long_lines_are_not_split() {
     let cluster = cluster(1, 1, &[]);
     let place = tempfile::tempdir().expect("a directory");
     let socket = place.path().join("receiver");
@@ -280,7 +280,7 @@ services:
     cluster.wait("it is told that nobody takes it", || {
         let told = cluster.stack(&["doctor"]);
         let told = String::from_utf8_lossy(&told.stdout).into_owned() + &String::from_utf8_lossy(&told.stderr);
-        if told.contains("the log is not sent: dial unix://") { Ok(()) } else { Err(told) }
+        if told.contains("log forwarding is failing: dial unix://") { Ok(()) } else { Err(told) }
     });
     let listener = std::os::unix::net::UnixListener::bind(&socket).expect("a socket");
     let (stream, _) = listener.accept().expect("a sender");
@@ -305,7 +305,7 @@ services:
 
 #[test]
 fn start_first_updates_never_have_fewer_tasks() {
-    // A machine that is busy for seconds is no host that died.
+    // A machine that is busy for a few seconds must not count as a dead host.
     let cluster = cluster(2, 1, &["--set", "node_timeout=\"60s\""]);
     let file = |greeting: &str| {
         let text = format!(

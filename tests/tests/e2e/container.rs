@@ -9,12 +9,12 @@ use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 use stack_testkit::namespaced::{get, text};
 
-/// Its first process.
+/// The PID of the task's main process.
 pub fn pid(task: &Value) -> i64 {
     task["pid"].as_i64().expect("it runs")
 }
 
-/// The calling thread is in the network namespace of a process from now on.
+/// Moves the calling thread into a process's network namespace.
 pub fn enter(pid: i64) {
     let netns = File::open(format!("/proc/{pid}/ns/net")).expect("its namespace");
     setns(netns, CloneFlags::CLONE_NEWNET).expect("entered");
@@ -26,12 +26,12 @@ pub fn within<T>(task: &Value, work: impl FnOnce() -> T) -> T {
     work()
 }
 
-/// What a server answers to a container's client, which is a thread of its own.
+/// Requests a page from inside a task's network namespace, on a separate thread.
 pub fn asked(task: &Value, address: SocketAddr) -> std::io::Result<String> {
     std::thread::scope(|scope| scope.spawn(|| within(task, || get(address, "/"))).join().expect("no panic"))
 }
 
-/// What a command in a task's container says.
+/// Runs a command in a task's container and returns its output.
 pub fn inside(task: &Value, command: &[&str]) -> Result<String, String> {
     let pid = task["pid"].as_i64().ok_or("it does not run")?.to_string();
     let output = Command::new("nsenter")
@@ -42,7 +42,7 @@ pub fn inside(task: &Value, command: &[&str]) -> Result<String, String> {
     if output.status.success() { Ok(String::from_utf8_lossy(&output.stdout).into_owned()) } else { Err(text(&output)) }
 }
 
-/// The addresses that a name has for a task.
+/// Resolves a name from inside a task.
 pub fn addresses(task: &Value, name: &str) -> Result<BTreeSet<IpAddr>, String> {
     let said = inside(task, &["/bin/busybox", "nslookup", name])?;
     let answer = said.split_once("\n\n").map_or("", |(_server, answer)| answer);

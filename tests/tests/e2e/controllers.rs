@@ -1,4 +1,4 @@
-//! Failures of controllers: acknowledged changes are kept, and containers are not affected.
+//! Controller failures must not lose acknowledged changes or affect containers.
 
 use std::collections::BTreeSet;
 
@@ -58,7 +58,7 @@ fn every_acknowledged_write_survives_the_leader() {
 }
 
 #[test]
-fn containers_go_on_without_any_controller_and_the_state_is_as_acknowledged() {
+fn containers_survive_the_loss_of_all_controllers_and_acknowledged_state_is_kept() {
     let cluster = cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
@@ -83,7 +83,7 @@ fn containers_go_on_without_any_controller_and_the_state_is_as_acknowledged() {
 }
 
 #[test]
-fn a_full_disk_stops_a_controller_alone_and_it_takes_part_again_when_there_is_room() {
+fn full_disk_stops_only_the_controller_and_it_rejoins_when_space_is_freed() {
     let cluster = cluster(3, 3, &[]);
     disk::give_small_disk(&cluster, "node2");
     let file = cluster.file("shop.yml", &web(3, "one"));
@@ -97,7 +97,7 @@ fn a_full_disk_stops_a_controller_alone_and_it_takes_part_again_when_there_is_ro
             if output.status.success() { Ok(()) } else { Err(text(&output)) }
         });
     };
-    // The others decide, more than there is room for in what the log had set aside.
+    // The others commit more than fits in the log's preallocated space.
     for number in 0..20 {
         label(&format!("full-{number}"));
         let large = format!(
@@ -110,7 +110,7 @@ fn a_full_disk_stops_a_controller_alone_and_it_takes_part_again_when_there_is_ro
             if output.status.success() { Ok(()) } else { Err(text(&output)) }
         });
     }
-    // The host itself says why it does not, and all else of its daemon goes on.
+    // The host reports why its controller is down, and the rest of its daemon keeps working.
     let socket = cluster.host("node2").stackd_socket;
     let ask = |arguments: &[&str]| {
         let mut command = cluster.command(arguments);
@@ -120,7 +120,7 @@ fn a_full_disk_stops_a_controller_alone_and_it_takes_part_again_when_there_is_ro
     cluster.wait("refusal that says why", || {
         let output = ask(&["node", "ls"]);
         let said = text(&output);
-        if said.contains("the controller of this host does not run now") && said.contains("No space left on device") {
+        if said.contains("the controller of this host is not running") && said.contains("No space left on device") {
             Ok(())
         } else {
             Err(said)
@@ -132,7 +132,7 @@ fn a_full_disk_stops_a_controller_alone_and_it_takes_part_again_when_there_is_ro
     };
     assert_eq!(identity(&before), identity(&cluster.wait_ready("shop/web", 3)), "{}", cluster.logs());
 
-    // With room it takes part again: without it there would be no majority.
+    // Once there is space it rejoins, which the quorum below depends on.
     filler.remove();
     cluster.wait("answer of its own", || {
         let output = ask(&["node", "ls"]);
@@ -149,7 +149,7 @@ fn a_full_disk_stops_a_controller_alone_and_it_takes_part_again_when_there_is_ro
 }
 
 #[test]
-fn five_controllers_go_on_without_two_and_wait_for_a_majority() {
+fn five_controllers_tolerate_two_failures_and_wait_for_a_quorum() {
     let cluster = cluster(5, 5, &[]);
     let label = |name: &str| cluster.stack(&["node", "label", "node1", &format!("{name}=yes")]);
     let written = |name: &str| {
@@ -161,7 +161,7 @@ fn five_controllers_go_on_without_two_and_wait_for_a_majority() {
     written("five");
     let end =
         |name: &str| kill(Pid::from_raw(cluster.host(name).pid.expect("it runs")), Signal::SIGKILL).expect("killed");
-    // Two of them, whoever leads among them.
+    // Kill two of them, including the leader.
     let leads = leader(&cluster);
     let other = if leads == "node5" { "node4" } else { "node5" };
     for name in [leads.as_str(), other] {
@@ -182,12 +182,12 @@ fn five_controllers_go_on_without_two_and_wait_for_a_majority() {
     for name in ["five", "three", "three-again"] {
         assert_eq!(node["labels"][name], "yes", "{node:#}");
     }
-    // The one that was not acknowledged may be there or not.
+    // The unacknowledged write may or may not have been applied.
     cluster.down();
 }
 
 #[test]
-fn a_controller_that_moves_is_needed_for_the_majority_and_is_there() {
+fn controller_with_a_new_address_still_counts_toward_the_quorum() {
     let cluster = cluster(3, 3, &[]);
     let leads = leader(&cluster);
     let others: Vec<String> = cluster.hosts().into_iter().map(|host| host.name).filter(|name| *name != leads).collect();
@@ -224,12 +224,13 @@ fn no_command_fails_while_a_controller_restarts_with_longer_timeouts() {
     let socket = cluster.host("node1").stackd_socket;
     let has_restarted = || {
         let log = std::fs::read_to_string(cluster.host_directory("node1").join("log/stackd.log")).expect("a log");
-        log.split_once("restarting Raft with longer timeouts").is_some_and(|(_, later)| later.contains("runs again"))
+        log.split_once("restarting Raft with longer timeouts")
+            .is_some_and(|(_, later)| later.contains("is running again"))
     };
     let until = std::time::Instant::now() + PATIENCE;
     let is_over = || has_restarted() || std::time::Instant::now() > until;
     std::thread::scope(|scope| {
-        // A daemon that is mostly stopped responds like a distant one, and needs no netem.
+        // A daemon that is suspended most of the time responds like a distant one, without needing netem.
         scope.spawn(|| {
             while !is_over() {
                 kill(slow, Signal::SIGSTOP).expect("stopped");

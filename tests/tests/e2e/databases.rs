@@ -12,12 +12,12 @@ use crate::commands::on_ok;
 use crate::inventory::rebuild;
 use crate::standby::{now, wait_for_standby};
 
-/// A root file system with PostgreSQL, nginx, Python and the wheels of the guestbook, as an archive.
+/// A root file system archive with PostgreSQL, nginx, Python and the guestbook's wheels.
 pub fn debian() -> PathBuf {
     stack_testenv::tool("images/services.tar")
 }
 
-/// The writer is on a host of its own. It knows how many rows were acknowledged.
+/// The writer runs on a separate host and counts the acknowledged rows.
 fn file(image: &str, version: &str) -> String {
     format!(
         r#"name: shop
@@ -63,7 +63,7 @@ volumes: {{rows: }}
     )
 }
 
-/// Waits for new rows, and compares their number with the acknowledged ones.
+/// Waits for new rows and compares their count with the number acknowledged.
 fn check(cluster: &NamespacedCluster, after: &str) {
     let read = || -> Vec<(u64, u64)> {
         let log = cluster.stack_ok(&["logs", "shop/writer"]);
@@ -95,7 +95,7 @@ fn a_database_keeps_every_acknowledged_row() {
     check(&cluster, "after the first start");
     let first = home(&cluster);
 
-    // The other hosts are less busy from now on.
+    // From now on, the other hosts are less loaded.
     let crowd = r#"name: crowd
 services:
   all:
@@ -147,7 +147,7 @@ fn sql(cluster: &NamespacedCluster, query: &str) -> String {
     })
 }
 
-/// The database without the writer, with more services and another definition of its volume.
+/// The database without the writer, with extra services and a different volume definition.
 fn database_with(rest: &str) -> String {
     let whole = file("pg:1", "1");
     format!("{}{rest}", whole.split_once("  writer:").expect("the second service").0)
@@ -169,7 +169,7 @@ volumes: {rows: {x-stack-standby: {every: 1s}}}
 "#;
     cluster.stack_ok(&["deploy", "--timeout", "5m", &cluster.file("shop.yml", &database_with(rest))]);
     let transactions = || sql(&cluster, "select count(*) from pgbench_history").parse::<u64>().expect("a number");
-    // Several rounds meet checkpoints and writes.
+    // Let several rounds overlap with checkpoints and writes.
     let mut committed = 0;
     for _ in 0..4 {
         committed =
@@ -227,7 +227,7 @@ fn gateway(cluster: &NamespacedCluster) -> std::net::Ipv4Addr {
     std::net::Ipv4Addr::new(a, b, c, 1)
 }
 
-/// The commands are those of "All hosts are lost" in docs/recovery.md.
+/// Follows the commands of "All hosts are lost" in docs/recovery.md.
 #[test]
 fn a_site_returns_from_a_bucket_after_the_loss_of_all_hosts() {
     let archive = debian();
@@ -272,7 +272,7 @@ secrets: {{bucket: {{file: ./bucket.txt}}}}
     };
     wait_for_site();
     cluster.stack_ok(&["backup", "run", "shop_rows"]);
-    // A controller makes up for the last midnight when it starts.
+    // A controller catches up on the last midnight when it starts.
     let settings = format!(
         "backup_schedule = '@daily'\nbackup_recipients = {recipients:?}\nbackup_images = true\n\
          backup_bucket = 's3://backups/shop'\nbackup_credentials = {credentials:?}\nbackup_endpoint = {endpoint:?}\n"

@@ -6,16 +6,15 @@ use std::process::Command;
 
 use stack_testkit::namespaced::NamespacedCluster;
 
-/// What fills a disk to the last byte, until [`Filler::remove`].
+/// A file that fills a disk completely, until [`Filler::remove`].
 pub struct Filler(PathBuf);
 
-/// Moves a host's state to a disk of 64 MiB, with everything on it, and starts the host again. `stack dev down` takes the
-/// disk away with the rest.
+/// Moves all of a host's state to a 64 MiB disk and restarts the host. `stack dev down` removes the disk too.
 pub fn give_small_disk(cluster: &NamespacedCluster, host: &str) {
     give_tmpfs(cluster, host, "64m");
 }
 
-/// The same with a size.
+/// Like `give_small_disk`, with a custom size.
 pub fn give_tmpfs(cluster: &NamespacedCluster, host: &str, size: &str) {
     let state = cluster.host_directory(host).join("state");
     cluster.dev(&["kill", host]);
@@ -57,7 +56,7 @@ pub fn fill(cluster: &NamespacedCluster, host: &str) -> Filler {
     Filler(path)
 }
 
-/// Fills a host's small disk until so much of it is used, in per cent.
+/// Fills a host's small disk to the given percentage.
 pub fn fill_to(cluster: &NamespacedCluster, host: &str, percent: u64) -> Filler {
     let state = cluster.host_directory(host).join("state");
     let path = state.join("filler");
@@ -73,7 +72,7 @@ pub fn fill_to(cluster: &NamespacedCluster, host: &str, percent: u64) -> Filler 
 }
 
 impl Filler {
-    /// There is room again.
+    /// Frees the space again.
     pub fn remove(self) {
         std::fs::remove_file(self.0).expect("removed");
     }

@@ -6,7 +6,7 @@ use stack_testkit::namespaced::{NamespacedCluster, text};
 use crate::cluster;
 use crate::networks::on_host;
 
-/// Runs a line of nft in a host's network.
+/// Runs an nft command in a host's network namespace.
 fn nft(cluster: &NamespacedCluster, host: &str, line: &str) {
     let command: Vec<&str> = ["nft"].into_iter().chain(line.split(' ')).collect();
     on_host(cluster, host, &command).unwrap_or_else(|error| panic!("{line}: {error}"));
@@ -30,7 +30,7 @@ fn failures(view: &Value) -> Vec<String> {
 }
 
 #[test]
-fn what_a_firewall_keeps_from_the_cluster_is_found_and_named() {
+fn doctor_reports_traffic_blocked_by_a_firewall() {
     let cluster = cluster(3, 1, &[]);
     let examine = || {
         let output = cluster.stack(&["doctor", "--format", "json"]);
@@ -39,12 +39,12 @@ fn what_a_firewall_keeps_from_the_cluster_is_found_and_named() {
     };
     let (code, view) = examine();
     assert_eq!((code, failures(&view)), (Some(0), vec![]), "{view:#}");
-    // Three hosts, so six ways, and between the controller and the others two more each.
+    // Three hosts give six paths, plus two more between the controller and each other host.
     assert_eq!(view["paths"].as_array().map(Vec::len), Some(6 + 4));
     let said = cluster.stack_ok(&["doctor"]);
     assert!(said.contains("all 10 are fine"), "{said}");
 
-    // One host lets nothing of the networks in; another one only what is small.
+    // One host blocks all overlay traffic, and another lets only small packets through.
     nft(&cluster, "node2", "add table inet fw");
     nft(&cluster, "node2", "add chain inet fw in { type filter hook input priority 0 ; }");
     nft(&cluster, "node2", "add rule inet fw in udp dport 4792 drop");
@@ -65,10 +65,13 @@ fn what_a_firewall_keeps_from_the_cluster_is_found_and_named() {
     let said = String::from_utf8_lossy(&output.stdout).into_owned();
     let address = |host: &str| cluster.host(host).address.to_string();
     assert!(said.contains(&format!("open UDP port 4792 on node2 for node1 ({})", address("node1"))), "{said}");
-    assert!(said.contains("packets of 1400 bytes arrive at UDP port 4792, larger ones up to 1500 do not"), "{said}");
+    assert!(
+        said.contains("packets of 1400 bytes arrive at UDP port 4792, but larger ones up to 1500 do not"),
+        "{said}"
+    );
     assert!(said.contains("at most 1350"), "{said}");
 
-    // One that no controller hears, and one that no controller can ask.
+    // One host that cannot reach a controller, and one that no controller can reach.
     nft(&cluster, "node2", "delete table inet fw");
     nft(&cluster, "node3", "delete table inet fw");
     nft(&cluster, "node2", "add table inet fw");
@@ -83,13 +86,13 @@ fn what_a_firewall_keeps_from_the_cluster_is_found_and_named() {
     let (code, view) = examine();
     let found = failures(&view);
     assert_eq!(code, Some(1));
-    // What was connected before stays so, but no new connection gets through.
+    // Existing connections survive, but new ones are blocked.
     assert_eq!(found, ["node3: node", "node1 to node2: control"], "{view:#}");
     cluster.down();
 }
 
 #[test]
-fn what_has_not_converged_on_a_network_is_shown_with_its_reason() {
+fn unconverged_network_is_reported_with_its_reason() {
     let cluster = cluster(2, 1, &[]);
     let file = cluster.file(
         "net.yml",
@@ -120,7 +123,7 @@ services:
         })
     };
     let view = all_in_force();
-    // Hosts answer each other where containers do.
+    // Hosts probe each other on the same network as containers.
     let doctor = || {
         let output = cluster.stack(&["doctor", "--format", "json"]);
         let view: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{}", text(&output)));
@@ -128,7 +131,7 @@ services:
     };
     assert_eq!(doctor(), Vec::<String>::new());
 
-    // Somebody else takes what the network needs on one host: its number, at our port.
+    // Another device on one host takes the VNI and port that the network needs.
     let run =
         |command: &[&str]| on_host(&cluster, "node2", command).unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let links = run(&["ip", "-o", "link", "show", "type", "vxlan"]);

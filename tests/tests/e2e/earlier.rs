@@ -1,4 +1,4 @@
-//! A cluster that is updated host by host from a released commit. `scripts/build-releases` builds those.
+//! Upgrades a cluster host by host from a released commit. `scripts/build-releases` builds those.
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -10,7 +10,7 @@ use stack_testkit::root::busybox_tar_file;
 
 use crate::web;
 
-/// Starts the earlier daemon, or the present one on hosts that were updated.
+/// A wrapper that starts the earlier daemon, or the current one on upgraded hosts.
 fn chooser(directory: &Path, earlier: &Path) -> PathBuf {
     let program = directory.join("stackd");
     let (marks, present, earlier) = (directory.display(), programs(), earlier.display());
@@ -32,7 +32,7 @@ fn leader(cluster: &NamespacedCluster) -> String {
     })
 }
 
-/// Deploys a version, loses the leader, and deploys another one.
+/// Deploys a version, kills the leader, and deploys another one.
 fn works(cluster: &NamespacedCluster, round: &str) {
     let deploy = |greeting: &str| {
         let file = cluster.file("shop.yml", &web(3, greeting));
@@ -82,7 +82,7 @@ fn released_client_works(cluster: &NamespacedCluster, earlier: &Path) {
     cluster.wait_ready("shop/web", 2);
 }
 
-/// `protocol`: the one that hosts of the release report.
+/// `protocol` is the version that hosts of the release report.
 fn update_host_by_host(release: &str, protocol: u64) {
     let earlier = stack_testenv::tool(&format!("releases/{release}"));
     let directory = tempfile::tempdir().expect("a directory");
@@ -103,12 +103,12 @@ fn update_host_by_host(release: &str, protocol: u64) {
         cluster.dev(&["restart", host, "--daemon"]);
         works(&cluster, host);
     }
-    // A host that registered with an earlier leader tells a new one what it knows.
+    // A host that registered with an earlier leader reports its capabilities to the new one.
     cluster.wait("the release of each host", || {
         let protocols = protocols(&cluster);
         if protocols.iter().all(|now| *now >= 6 && *now > protocol) { Ok(()) } else { Err(protocols) }
     });
-    // What only the present release knows works now.
+    // Features of the current release work now.
     cluster.stack_ok(&["cluster", "confirm-upgrade"]);
     released_client_works(&cluster, &earlier);
     cluster.down();

@@ -1,4 +1,4 @@
-//! Encrypted networks: no plain traffic between hosts, and key rotation without loss.
+//! Encrypted networks: no plaintext between hosts, and key rotation without packet loss.
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
@@ -15,10 +15,10 @@ use stack_testkit::namespaced::{NamespacedCluster, text};
 use crate::cluster;
 use crate::container::{addresses, asked, enter, pid};
 
-/// What is looked for on the link.
+/// The marker to look for in captured traffic.
 const SECRET: &str = "the-launch-code-is-0000";
 
-/// Two tasks of each service, one on each host, on a network that is encrypted or not.
+/// Two tasks per service, one on each host, on an optionally encrypted network.
 fn file(encrypted: bool) -> String {
     format!(
         r#"name: vault
@@ -47,12 +47,12 @@ fn daemon(cluster: &NamespacedCluster, host: &str) -> i64 {
     cluster.host(host).pid.expect("it runs").into()
 }
 
-/// What a command prints that prints JSON.
+/// Runs a command and parses its JSON output.
 fn inspected(cluster: &NamespacedCluster, arguments: &[&str]) -> Value {
     serde_json::from_str(&cluster.stack_ok(arguments)).expect("JSON")
 }
 
-/// Everything that passes a host's own interface while `work` is done.
+/// Captures all traffic on a host's interface while `work` runs.
 fn captured(host: i64, work: impl FnOnce()) -> Vec<u8> {
     let stop = AtomicBool::new(false);
     let ready = AtomicBool::new(false);
@@ -60,20 +60,20 @@ fn captured(host: i64, work: impl FnOnce()) -> Vec<u8> {
         let listening = scope.spawn(|| {
             enter(host);
             let any = i32::from(u16::try_from(libc::ETH_P_ALL).expect("a number").to_be());
-            // SAFETY: a system call with plain numbers.
+            // SAFETY: the system call takes only integers.
             let socket = unsafe { libc::socket(libc::AF_PACKET, libc::SOCK_RAW | libc::SOCK_CLOEXEC, any) };
             assert!(socket >= 0, "{}", std::io::Error::last_os_error());
-            // SAFETY: it was opened above and is nobody else's.
+            // SAFETY: the descriptor was opened above and has no other owner.
             let socket = unsafe { OwnedFd::from_raw_fd(socket) };
-            // SAFETY: the name of an interface is looked up in a string that outlives the call.
+            // SAFETY: the interface name is a C string that outlives the call.
             let index = unsafe { libc::if_nametoindex(c"eth0".as_ptr()) };
             assert!(index > 0, "the host has no eth0");
-            // SAFETY: all fields are plain data, for which zeros are a value.
+            // SAFETY: all fields are plain data for which zero is valid.
             let mut address: libc::sockaddr_ll = unsafe { std::mem::zeroed() };
             address.sll_family = u16::try_from(libc::AF_PACKET).expect("a number");
             address.sll_protocol = u16::try_from(libc::ETH_P_ALL).expect("a number").to_be();
             address.sll_ifindex = i32::try_from(index).expect("a number");
-            // SAFETY: the address outlives the call and has the length that is said.
+            // SAFETY: the address outlives the call and its length is correct.
             let bound = unsafe {
                 libc::bind(
                     socket.as_raw_fd(),
@@ -92,7 +92,7 @@ fn captured(host: i64, work: impl FnOnce()) -> Vec<u8> {
                     everything.extend_from_slice(&frame[..length]);
                 }
             }
-            // What has passed by then and waits to be read.
+            // Drain the frames captured so far.
             while let Ok(length) = recv(socket.as_raw_fd(), &mut frame, MsgFlags::MSG_DONTWAIT) {
                 everything.extend_from_slice(&frame[..length]);
             }
@@ -114,7 +114,7 @@ fn has(haystack: &[u8], needle: &str) -> bool {
     haystack.windows(needle.len()).any(|window| window == needle.as_bytes())
 }
 
-/// Deployed, and each client knows all tasks of `web` by both families.
+/// Deploys and waits until each client resolves all tasks of `web` in both address families.
 fn deployed(cluster: &NamespacedCluster, encrypted: bool, tasks: usize) -> (Vec<Value>, BTreeSet<IpAddr>) {
     let path = cluster.file("vault.yml", &file(encrypted));
     cluster.stack_ok(&["deploy", &path]);
@@ -130,7 +130,7 @@ fn deployed(cluster: &NamespacedCluster, encrypted: bool, tasks: usize) -> (Vec<
     (clients, all)
 }
 
-/// Every client asks every task, by both families.
+/// Every client sends a request to every task, over both address families.
 fn all_ask(cluster: &NamespacedCluster, clients: &[Value], all: &BTreeSet<IpAddr>) {
     for client in clients {
         for address in all {
@@ -148,10 +148,10 @@ fn links(host: i64) -> String {
 }
 
 #[test]
-fn nothing_of_an_encrypted_network_is_in_the_clear_between_hosts() {
+fn encrypted_network_sends_no_plaintext_between_hosts() {
     let cluster = cluster(2, 1, &[]);
     let host = daemon(&cluster, "node2");
-    // The capture sees what is in the clear: it could see it in the other case.
+    // Control case: the capture does see plaintext on an unencrypted network.
     let (clients, all) = deployed(&cluster, false, 2);
     let plain = captured(host, || all_ask(&cluster, &clients, &all));
     assert!(has(&plain, SECRET), "{} bytes were captured", plain.len());
@@ -163,12 +163,12 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_between_hosts() {
     let sealed = captured(host, || all_ask(&cluster, &clients, &all));
     assert!(sealed.len() > 1000, "{} bytes were captured", sealed.len());
     assert!(!has(&sealed, SECRET), "{} bytes were captured", sealed.len());
-    // Not a header of a request, not the port of VXLAN: nothing but the tunnel.
+    // Neither request headers nor the VXLAN port are visible, only the tunnel.
     assert!(!has(&sealed, "GET / HTTP"));
     let network = inspected(&cluster, &["network", "inspect", "vault_inner"]);
     assert_eq!(network["encrypted"], true, "{network:#}");
 
-    // Killed, the daemon is not needed for what passes: the tunnel is not its own.
+    // Traffic continues while the daemon is dead, because the tunnel is independent of it.
     cluster.dev(&["kill", "node2", "--daemon"]);
     let address = all.first().expect("an address");
     for client in &clients {
@@ -179,7 +179,7 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_between_hosts() {
     cluster.wait_ready("vault/web", 2);
     all_ask(&cluster, &clients, &all);
 
-    // Without a tunnel nothing passes: it does not fall back to the clear.
+    // Without the tunnel, traffic stops instead of falling back to plaintext.
     let host = daemon(&cluster, "node2");
     let lost = captured(host, || {
         let removed = Command::new("nsenter")
@@ -187,7 +187,7 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_between_hosts() {
             .output()
             .expect("ip runs");
         assert!(removed.status.success(), "{}", text(&removed));
-        // And it is put back.
+        // The tunnel is restored.
         all_ask(&cluster, &clients, &all);
     });
     assert!(!has(&lost, SECRET));
@@ -200,7 +200,7 @@ fn nothing_of_an_encrypted_network_is_in_the_clear_between_hosts() {
     cluster.down();
 }
 
-/// Sends numbered lines over one connection and reads them back, without a pause; how many came back.
+/// Continuously sends numbered lines over one connection and reads them back, counting the replies.
 fn talk(address: SocketAddr, stop: &AtomicBool, done: &AtomicUsize) -> Result<(), String> {
     let failed = |what: &str, error: std::io::Error| format!("{what} at {address}: {error}");
     let mut stream = std::net::TcpStream::connect(address).map_err(|error| failed("connect", error))?;
@@ -221,7 +221,7 @@ fn talk(address: SocketAddr, stop: &AtomicBool, done: &AtomicUsize) -> Result<()
 }
 
 #[test]
-fn keys_are_replaced_under_load_without_a_loss() {
+fn keys_rotate_under_load_without_loss() {
     let cluster = cluster(2, 1, &["--set", "encryption.rotate_after=\"5s\""]);
     let file = r#"name: echo
 services:
@@ -264,7 +264,7 @@ networks:
                 })
             })
             .collect();
-        // Both hosts have replaced their first key twice.
+        // Wait until both hosts have rotated their key twice.
         let rotated = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             cluster.wait("other keys", || {
                 if talks.iter().any(|talk| talk.is_finished()) {

@@ -6,7 +6,7 @@ use stack_testkit::namespaced::NamespacedCluster;
 
 use crate::cluster;
 
-/// Shows checksums of its secrets and what its config holds, whose they are, and on which file system they lie.
+/// Prints the checksums of its secrets, the content of its config, their owners, and their file system.
 fn file(password: &str) -> String {
     format!(
         r#"name: shop
@@ -43,7 +43,7 @@ configs:
     )
 }
 
-/// Whether any file below a directory has the text.
+/// Whether any file under a directory contains the string.
 fn is_on_disk(directory: &std::path::Path, text: &str) -> bool {
     let found =
         Command::new("grep").args(["-rqlF", "--devices=skip", text]).arg(directory).status().expect("grep runs");
@@ -58,7 +58,7 @@ fn wait_for_lines(cluster: &NamespacedCluster, lines: &[&str]) {
 }
 
 #[test]
-fn a_secret_is_seen_by_the_tasks_that_use_it_and_by_nobody_else() {
+fn secret_is_visible_only_to_the_tasks_that_use_it() {
     let cluster = cluster(3, 1, &[]);
     let secret = cluster.file("password.txt", "correct-horse-battery");
     let shared = cluster.file("shared.txt", "by-hand-7391");
@@ -78,7 +78,7 @@ fn a_secret_is_seen_by_the_tasks_that_use_it_and_by_nobody_else() {
         ],
     );
 
-    // Nothing that shows the stack shows what it holds.
+    // No command that shows the stack reveals the secret.
     let (listed, inspected) = (cluster.stack_ok(&["secret", "ls"]), cluster.stack_ok(&["inspect", "shop"]));
     assert!(listed.contains("shop_password") && listed.contains("shared"), "{listed}");
     let shown = [
@@ -95,7 +95,7 @@ fn a_secret_is_seen_by_the_tasks_that_use_it_and_by_nobody_else() {
             assert!(!text.contains(secret), "{text}");
         }
     }
-    // No worker has it on its disk, not even the one that runs the task; and the controller has it for all.
+    // No worker stores it on disk, not even the one running the task. Only the controller does.
     for worker in ["node2", "node3"] {
         let state = cluster.host_directory(worker);
         for secret in ["correct-horse-battery", "Y29ycmVjdC1ob3JzZS1iYXR0ZXJ5"] {
@@ -103,23 +103,23 @@ fn a_secret_is_seen_by_the_tasks_that_use_it_and_by_nobody_else() {
         }
     }
 
-    // A daemon that starts anew goes on, and so does the container.
+    // A daemon restart does not affect the container.
     let before = cluster.tasks("shop/web");
     cluster.dev(&["kill", "node2", "--daemon"]);
     cluster.dev(&["restart", "node2", "--daemon"]);
     cluster.wait_ready("shop/web", 1);
     assert_eq!(cluster.tasks("shop/web")[0]["id"], before[0]["id"]);
 
-    // A host that loses its power has lost what it held, and is told again.
+    // A host that loses power loses the secret, and receives it again.
     cluster.dev(&["kill", "node2"]);
     cluster.dev(&["restart", "node2"]);
     cluster.wait_ready("shop/web", 1);
 
-    // Another content is another version of the service that uses it, and of no other.
+    // New content creates a new version of only the service that uses it.
     std::fs::write(&secret, "another-staple").expect("written");
     let plain = cluster.tasks("shop/plain")[0]["id"].clone();
     let plan = cluster.stack_ok(&["plan", &stack]);
-    assert!(plan.contains("secret shop_password: what it held -> another content"), "{plan}");
+    assert!(plan.contains("secret shop_password: old content -> new content"), "{plan}");
     assert!(!plan.contains("another-staple"), "{plan}");
     cluster.stack_ok(&["deploy", &stack]);
     wait_for_lines(&cluster, &["secret 0fffadb37a17d8a59d3e9dc441adf11b 444 0"]);

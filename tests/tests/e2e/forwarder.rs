@@ -1,4 +1,4 @@
-//! A registry of this machine for hosts in other namespaces: a forwarder of bytes that counts them, pauses and slows down.
+//! A TCP proxy that exposes a local registry to hosts in other namespaces. It can count bytes, pause and throttle.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Passes connections on from all addresses of this machine to one.
+/// Forwards connections from all local addresses to one target.
 pub struct Forwarder {
     pub port: u16,
     passing: Arc<Mutex<Passing>>,
@@ -24,7 +24,7 @@ impl Forwarder {
         Self::start_with(target, None)
     }
 
-    /// `bytes_per_second`: the speed of each connection's answers.
+    /// `bytes_per_second` limits the response rate of each connection.
     pub fn start_with(target: SocketAddr, bytes_per_second: Option<u32>) -> Self {
         let listener = TcpListener::bind("0.0.0.0:0").expect("a port");
         let port = listener.local_addr().expect("bound").port();
@@ -48,12 +48,12 @@ impl Forwarder {
         Self { port, passing, sent }
     }
 
-    /// Bytes of all answers so far.
+    /// Total response bytes so far.
     pub fn sent_bytes(&self) -> u64 {
         self.sent.load(Ordering::Relaxed)
     }
 
-    /// While paused, open connections are broken and new ones are closed at once.
+    /// While paused, open connections are dropped and new ones are closed immediately.
     pub fn pause(&self, paused: bool) {
         let mut passing = self.passing.lock().expect("no panic");
         passing.paused = paused;

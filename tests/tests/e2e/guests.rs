@@ -1,4 +1,4 @@
-//! Containers outside of stacks on attachable networks, run by the Docker CLI on several hosts.
+//! Standalone containers on attachable networks, run with the Docker CLI on several hosts.
 
 use std::net::IpAddr;
 use std::process::{Command, Output};
@@ -26,13 +26,13 @@ fn fails(cluster: &NamespacedCluster, host: &str, arguments: &[&str]) -> String 
     String::from_utf8(output.stderr).expect("UTF-8")
 }
 
-/// What a page says that a container asks for.
+/// Fetches a page from inside a container.
 fn page(cluster: &NamespacedCluster, host: &str, container: &str, url: &str) -> Result<String, String> {
     let pid = text_of(&docker(cluster, host, &["inspect", "--format", "{{.State.Pid}}", container]))?;
     ask(&pid, url)
 }
 
-/// What a page says that is asked for in the namespaces of a process. The name is looked up by itself.
+/// Fetches a page from inside a process's namespaces. The name is resolved separately.
 fn ask(pid: &str, url: &str) -> Result<String, String> {
     let name = url.trim_start_matches("http://").trim_end_matches(":8080/");
     let address = match name.parse::<IpAddr>() {
@@ -48,7 +48,7 @@ fn ask(pid: &str, url: &str) -> Result<String, String> {
     within(pid, &["wget", "-q", "-O", "-", &format!("http://{address}:8080/")])
 }
 
-/// What a command says in the namespaces of a process.
+/// Runs a command in a process's namespaces and returns its output.
 fn within(pid: &str, command: &[&str]) -> Result<String, String> {
     let inside = ["5", "nsenter", "--target", pid, "--mount", "--net", "--", "/bin/busybox"];
     text_of(&Command::new("timeout").args(inside).args(command).output().expect("it runs"))
@@ -99,7 +99,7 @@ fn serve(cluster: &NamespacedCluster, host: &str, name: &str, more: &[&str]) -> 
 fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     let cluster = cluster(3, 1, &[]);
     let create = ["network", "create", "-d", "overlay", "--attachable", "--subnet", "10.77.0.0/24"];
-    // Only where the cluster is decided on.
+    // Only a controller can create it.
     let refused = fails(&cluster, "node2", &[&create[..], &["shared"]].concat());
     assert!(refused.contains("Worker nodes can't be used to view or modify cluster state"), "{refused}");
     fine(&cluster, "node1", &[&create[..], &["shared"]].concat());
@@ -136,7 +136,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
             other => Err(format!("{other:?}")),
         });
     }
-    // A task finds them as well.
+    // A task can resolve them too.
     let pid = asks[0]["pid"].as_i64().expect("it runs").to_string();
     cluster.wait("a task to reach a container", || match ask(&pid, "http://two:8080/") {
         Ok(answer) if answer == "two" => Ok(()),
@@ -159,13 +159,13 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
         &["run", "--rm", "--network", "shared", "--ip", "10.77.0.200", "busybox:test", "true"],
     );
     assert!(refused.contains("Address already in use"), "{refused}");
-    // What a stack keeps for itself.
+    // A network that is not attachable.
     cluster.stack_ok(&["network", "create", "closed"]);
     let refused = fails(&cluster, "node2", &["run", "--rm", "--network", "closed", "busybox:test", "true"]);
     assert!(refused.contains("Could not attach to network closed"), "{refused}");
     assert!(refused.contains("not manually attachable"), "{refused}");
 
-    // The daemon of a host is started anew, and loses nothing.
+    // Restarting a host's daemon loses nothing.
     cluster.dev(&["restart", "node2", "--daemon"]);
     cluster.wait("the host to answer again", || match page(&cluster, "node2", "two", "http://one:8080/") {
         Ok(answer) if answer == "one" => Ok(()),
@@ -174,7 +174,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     assert_eq!(page(&cluster, "node1", "one", "http://two:8080/").as_deref(), Ok("two"));
     assert_eq!(guests(&cluster).len(), 2);
 
-    // While it runs: it leaves, and comes again.
+    // Disconnect and reconnect a running container.
     fine(&cluster, "node2", &["network", "disconnect", "shared", "two"]);
     cluster.wait("the address to be free", || match guests(&cluster) {
         left if left.len() == 1 => Ok(()),
@@ -191,7 +191,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
         other => Err(format!("{other:?}")),
     });
 
-    // It goes while its daemon is away: what it had is free once the daemon is there again.
+    // It exits while its daemon is down. Its resources are released once the daemon is back.
     cluster.dev(&["kill", "node2", "--daemon"]);
     let process = nix::unistd::Pid::from_raw(first_process(&two));
     nix::sys::signal::kill(process, nix::sys::signal::Signal::SIGKILL).expect("killed");
@@ -220,7 +220,7 @@ fn containers_of_two_hosts_and_tasks_talk_by_name_and_leave_nothing_behind() {
     cluster.down();
 }
 
-/// The first process of a container, found without its daemon.
+/// Finds a container's main process without its daemon.
 fn first_process(container: &str) -> i32 {
     let processes = std::fs::read_dir("/proc").expect("/proc").filter_map(Result::ok);
     let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<i32>().ok());

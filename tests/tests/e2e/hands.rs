@@ -1,4 +1,4 @@
-//! Operators in tasks on any host, through any controller: commands, terminals, files and connections.
+//! Operator access to tasks on any host through any controller: commands, TTYs, files and connections.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
@@ -44,7 +44,7 @@ secrets: {password: {file: password}}
 networks: {back: {attachable: true}}
 "#;
 
-/// A command that is ended with the test.
+/// A child process that is killed when the test ends.
 struct Running(Child);
 
 impl Drop for Running {
@@ -54,18 +54,18 @@ impl Drop for Running {
     }
 }
 
-/// Runs a command with this standard input.
+/// Runs a command with this input on stdin.
 fn fed(mut command: Command, input: &[u8]) -> Output {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("runs");
     let (mut to, input) = (child.stdin.take().expect("a pipe"), input.to_vec());
-    // Both directions at once: neither is in memory as a whole.
+    // Write and read concurrently, because neither direction is buffered in full.
     let writing = std::thread::spawn(move || to.write_all(&input));
     let output = child.wait_with_output().expect("ends");
     writing.join().expect("no panic").expect("all input is taken");
     output
 }
 
-/// A context of the operator `eve` that knows this controller alone.
+/// Creates a context for the operator `eve` that knows only this controller.
 fn through(cluster: &NamespacedCluster, host: &str) {
     let mut context: Value = serde_json::from_str(&cluster.stack_ok(&["context", "export", "eve"])).expect("JSON");
     context["remote"]["controllers"] = serde_json::json!([format!("{}:4600", cluster.host(host).address)]);
@@ -73,7 +73,7 @@ fn through(cluster: &NamespacedCluster, host: &str) {
     cluster.stack_ok(&["context", "import", host, &file]);
 }
 
-/// Runs a command on a terminal of its own.
+/// Runs a command on its own TTY.
 struct Terminal {
     child: Running,
     master: fs::File,
@@ -119,10 +119,10 @@ impl Terminal {
 
     fn resize(&self, rows: u16, columns: u16) {
         let size = Winsize { ws_row: rows, ws_col: columns, ws_xpixel: 0, ws_ypixel: 0 };
-        // SAFETY: the descriptor is open, and the call reads one structure of this type.
+        // SAFETY: the file descriptor is open, and the call reads one struct of this type.
         let done = unsafe { nix::libc::ioctl(self.master.as_fd().as_raw_fd(), nix::libc::TIOCSWINSZ, &raw const size) };
         assert_eq!(done, 0);
-        // It is not the terminal of the child's session, whose processes the kernel would tell.
+        // This is not the child's controlling terminal, so the kernel does not send the signal.
         self.signal(Signal::SIGWINCH);
     }
 
@@ -158,7 +158,7 @@ fn commands(cluster: &NamespacedCluster, controller: &str, task: &str, node: &st
     assert_eq!(String::from_utf8_lossy(&said.stderr), format!("{node} very-secret /tmp 65534\n"));
     let missing = exec(&[task, "no-such-program"], b"");
     assert_eq!(missing.status.code(), Some(127), "{}", text(&missing));
-    // More than all buffers on the way, in both directions at once.
+    // More than all buffers along the path can hold, in both directions at once.
     let bytes = Vec::from_iter(0..251_u8).repeat(24_000);
     let said = exec(&["-i", task, "cat"], &bytes);
     assert!(said.status.success() && said.stdout == bytes, "{} bytes, {}", said.stdout.len(), said.status);
@@ -214,10 +214,10 @@ fn terminals(cluster: &NamespacedCluster, controller: &str, task: &str, node: &s
     shell.types("stty size\n");
     shell.shows("33 101");
     shell.resize(44, 132);
-    // The command may be quicker than the size.
+    // The command may start before the size arrives.
     shell.types("until stty size | grep 44; do sleep 0.1; done\n");
     shell.shows("44 132");
-    // The key interrupts the command, and not the shell.
+    // The key interrupts the command, not the shell.
     shell.types("sleep 731005\n");
     wait_for_sleeping(cluster, "731005", 1);
     shell.types("\x03");
@@ -241,7 +241,7 @@ fn terminals(cluster: &NamespacedCluster, controller: &str, task: &str, node: &s
     }
 }
 
-/// The processes `sleep SECONDS` of all hosts.
+/// Counts the `sleep SECONDS` processes on all hosts.
 fn sleeping(seconds: &str) -> usize {
     let processes = fs::read_dir("/proc").expect("it is mounted").filter_map(Result::ok);
     let lines = processes.filter_map(|process| fs::read(process.path().join("cmdline")).ok());
@@ -261,7 +261,7 @@ fn one_off(cluster: &NamespacedCluster, controller: &str, node: &str) {
     let said = run(&["--node", node, "-e", "WORD=very-secret", "shop/web", "sh", "-c", script]);
     assert_eq!(said.status.code(), Some(3), "{}", text(&said));
     assert_eq!(String::from_utf8_lossy(&said.stdout), format!("{node} very-secret\n{node}\n"), "{}", text(&said));
-    // On the host with the data, and there alone.
+    // It runs only on the host with the data.
     let home = cluster.wait_ready("shop/db", 1)[0]["node"].clone();
     let said = run(&["shop/db", "sh", "-c", "cat /data/file /run/secrets/password; ping -c 1 db >&2"]);
     assert_eq!(String::from_utf8_lossy(&said.stdout), "rows\nof the shop", "{}", text(&said));
@@ -279,7 +279,7 @@ fn usage(cluster: &NamespacedCluster, controller: &str) {
     });
 }
 
-/// Restarts and rollbacks reach the tasks of all hosts, and are in the history and the events.
+/// Restarts and rollbacks reach the tasks on all hosts, and appear in the history and events.
 fn changes(cluster: &NamespacedCluster, controller: &str) {
     let stack = |arguments: &[&str]| cluster.stack_ok(&[&["--context", controller], arguments].concat());
     let ids = || cluster.wait_ready("shop/web", 3).iter().map(|task| task["id"].to_string()).collect::<Vec<_>>();
@@ -295,7 +295,7 @@ fn changes(cluster: &NamespacedCluster, controller: &str) {
     }
 }
 
-/// The host node2 loses its link in the middle of each kind of work.
+/// Disconnects node2 in the middle of each kind of operation.
 fn cut_off(cluster: &NamespacedCluster) {
     let begin = |context: &str, arguments: &[&str]| {
         let mut command = cluster.command(&[&["--context", context], arguments].concat());
@@ -325,7 +325,7 @@ fn cut_off(cluster: &NamespacedCluster) {
         std::io::copy(client.0.stdout.as_mut().expect("a pipe"), &mut std::io::sink()).expect("read");
         let said = std::io::read_to_string(client.0.stderr.as_mut().expect("a pipe")).expect("text");
         assert_eq!(client.0.wait().expect("ends").code(), Some(5), "{name}: {said}");
-        assert!(name == "cp" || said.contains("the connection to node2 broke"), "{name}: {said}");
+        assert!(name == "cp" || said.contains("the connection to node2 was lost"), "{name}: {said}");
     }
     assert_eq!(shell.code(), Some(5));
     let end = connection.read(&mut [0]).map_err(|error| error.kind());
@@ -360,7 +360,7 @@ fn operators_reach_every_task_through_every_controller() {
         changes(&cluster, controller);
     }
 
-    // What is there for a client ends with it. What is detached goes on.
+    // Attached operations end with their client, while detached ones continue.
     let long =
         |what: &[&str], seconds: &str| cluster.command(&[&["--context", "node1"], what, &["sleep", seconds]].concat());
     for (what, seconds) in [(&["exec", "web.node2"][..], "731001"), (&["run", "--node", "node2", "shop/web"], "731002")]
@@ -380,7 +380,7 @@ fn operators_reach_every_task_through_every_controller() {
     assert_eq!(unknown.status.code(), Some(6), "{}", text(&unknown));
     assert!(String::from_utf8_lossy(&unknown.stderr).contains("did you mean `shop/web`?"), "{}", text(&unknown));
 
-    // Everything is logged with its operator, and without the values of variables.
+    // Everything is logged with its operator, but without variable values.
     let logs: Vec<String> = HOSTS
         .iter()
         .map(|host| fs::read_to_string(cluster.host_directory(host).join("log/stackd.log")).expect("a log"))

@@ -16,7 +16,7 @@ fn task_on(cluster: &NamespacedCluster, service: &str, node: &str) -> Option<Val
 }
 
 #[test]
-fn containers_outlive_their_daemon_and_their_ends_are_known() {
+fn containers_outlive_their_daemon_and_their_exits_are_recorded() {
     let cluster = cluster(1, 1, &[]);
     let once = r#"  once:
     image: busybox:test
@@ -38,7 +38,7 @@ fn containers_outlive_their_daemon_and_their_ends_are_known() {
     cluster.wait("end of the container without a daemon", || {
         if std::path::Path::new(&format!("/proc/{once_pid}")).exists() { Err("still there") } else { Ok(()) }
     });
-    // It serves on without a daemon.
+    // It keeps serving without a daemon.
     get((host.address, 8080), "/").expect("an answer");
 
     cluster.dev(&["restart", "node1", "--daemon"]);
@@ -54,7 +54,7 @@ fn containers_outlive_their_daemon_and_their_ends_are_known() {
     let worker_after = cluster.wait_ready("shop/worker", 1).remove(0);
     assert_eq!(worker_after["pid"], worker_before["pid"]);
 
-    // The log has no gap: the rounds are counted one by one.
+    // The log has no gaps: the round numbers are consecutive.
     let logs = cluster.stack_ok(&["logs", "shop/worker", "--no-prefix"]);
     let rounds: Vec<u64> = logs.lines().filter_map(|line| line.strip_prefix("round ")?.parse().ok()).collect();
     assert!(!rounds.is_empty() && rounds.iter().copied().eq(1..=rounds.len() as u64), "{rounds:?}");
@@ -62,7 +62,7 @@ fn containers_outlive_their_daemon_and_their_ends_are_known() {
 }
 
 #[test]
-fn a_dead_hosts_tasks_run_elsewhere_and_are_not_doubled_when_it_returns() {
+fn dead_hosts_tasks_are_rescheduled_and_not_duplicated_when_it_returns() {
     let cluster = cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
@@ -85,7 +85,7 @@ fn a_dead_hosts_tasks_run_elsewhere_and_are_not_doubled_when_it_returns() {
     cluster.down();
 }
 
-/// How many processes run in containers of a host, counted by its cgroup.
+/// Counts the processes in a host's containers through its cgroup.
 fn containers_of(cluster: &NamespacedCluster, host: &str) -> usize {
     let root = format!("/sys/fs/cgroup/pids/stack-dev/{}/{host}/containers", cluster.name());
     let unified = format!("/sys/fs/cgroup/stack-dev/{}/{host}/containers", cluster.name());
@@ -102,7 +102,7 @@ fn containers_of(cluster: &NamespacedCluster, host: &str) -> usize {
 }
 
 #[test]
-fn a_partition_moves_tasks_once_and_heals_without_doubles_or_lost_writes() {
+fn partition_moves_tasks_once_and_heals_without_duplicates_or_lost_writes() {
     let cluster = cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
@@ -113,7 +113,7 @@ fn a_partition_moves_tasks_once_and_heals_without_doubles_or_lost_writes() {
         let ready = tasks.iter().filter(|task| task["ready"] == true && task["node"] != "node2").count();
         if ready == 3 { Ok(()) } else { Err(format!("{tasks:#?}")) }
     });
-    // A write on the side of the majority.
+    // A write on the side with the quorum.
     cluster.stack_ok(&["node", "label", "node1", "written=yes"]);
     let moved = cluster.tasks("shop/web");
     cluster.dev(&["heal", "node2"]);
@@ -134,7 +134,7 @@ fn a_partition_moves_tasks_once_and_heals_without_doubles_or_lost_writes() {
     cluster.down();
 }
 
-/// The address of a host is data, not identity: its daemon is told another one, and is the same member.
+/// A host's address is not its identity: with a new address it is still the same member.
 #[test]
 fn a_host_that_is_renumbered_is_found_again() {
     let cluster = cluster(3, 1, &[]);
@@ -154,7 +154,7 @@ services:
     octets[3] += 100;
     let (old, new) = (host.address.to_string(), Ipv4Addr::from(octets).to_string());
 
-    // Both addresses for a moment, as an operator would do it.
+    // Keep both addresses briefly, as an operator would.
     let inside = |daemon: &str, command: &str| {
         let output = Command::new("nsenter").args(["--net", "--target", daemon, "sh", "-c", command]).output();
         let output = output.expect("a shell runs");
@@ -189,7 +189,7 @@ services:
     let after = cluster.wait_ready("moving/web", 3);
     let moved = after.iter().find(|task| task["node"] == "node3").expect("a task");
     assert_eq!((&moved["id"], &moved["pid"]), (&task["id"], &task["pid"]), "its container went on");
-    // From its container to the others, and from the others to it.
+    // Check both directions between its container and the others.
     let network: Value =
         serde_json::from_str(&cluster.stack_ok(&["network", "inspect", "moving_default"])).expect("JSON");
     for client in &after {
@@ -205,7 +205,7 @@ services:
 }
 
 #[test]
-fn a_daemon_that_starts_does_not_deny_its_cluster() {
+fn starting_daemon_never_claims_to_be_outside_its_cluster() {
     let cluster = cluster(1, 1, &[]);
     let socket = cluster.host("node1").stackd_socket;
     std::thread::scope(|scope| {
@@ -213,7 +213,7 @@ fn a_daemon_that_starts_does_not_deny_its_cluster() {
         while !restart.is_finished() {
             let mut command = cluster.command(&["node", "ls"]);
             let said = text(&command.env("STACK_SOCKET", &socket).output().expect("stack runs"));
-            assert!(!said.contains("in no cluster"), "{said}");
+            assert!(!said.contains("not in a cluster"), "{said}");
         }
     });
     cluster.down();

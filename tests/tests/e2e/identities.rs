@@ -1,4 +1,4 @@
-//! Access control, with a log entry for every refusal.
+//! Access control, with a log entry for every denial.
 
 use std::os::unix::process::CommandExt;
 use std::process::{Child, Command, Stdio};
@@ -13,14 +13,14 @@ use stack_testkit::namespaced::{NamespacedCluster, programs, text};
 
 use crate::{cluster, web};
 
-/// A daemon in no cluster, ended with the value.
+/// A daemon outside any cluster, stopped on drop.
 struct LoneDaemon {
     child: Child,
     directory: tempfile::TempDir,
 }
 
 impl LoneDaemon {
-    /// On the network of a cluster's host, so that what it makes there goes with the host.
+    /// Starts it in a cluster host's network namespace, so that anything it creates there is removed with the host.
     fn start(cluster: &NamespacedCluster, host: &str) -> Self {
         let beside = cluster.host(host).pid.expect("the daemon runs");
         let network = std::fs::File::open(format!("/proc/{beside}/ns/net")).expect("a network");
@@ -36,7 +36,7 @@ impl LoneDaemon {
         let log = std::fs::File::create(path.join("log")).expect("a log");
         let mut command = Command::new(programs().join("stackd"));
         command.arg("--config").arg(path.join("stackd.toml")).stdin(Stdio::null()).stderr(log);
-        // SAFETY: both calls only change the new process itself; nothing is allocated.
+        // SAFETY: both calls affect only the new process and do not allocate.
         unsafe {
             command.pre_exec(move || {
                 libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL);
@@ -67,8 +67,7 @@ fn identity(cluster: &NamespacedCluster, host: &str) -> (NodeId, Identity) {
     (part("node").parse().expect("an id"), identity)
 }
 
-/// An identity of a node with a certificate that ended an hour ago, made with the authority's key, which is in the state of
-/// every controller.
+/// A node identity whose certificate expired an hour ago, signed with the CA key from a controller's state.
 fn expired(cluster: &NamespacedCluster, host: &str) -> Identity {
     let (node, own) = identity(cluster, host);
     let info: Value = cluster.json(&["cluster", "info"]);
@@ -110,7 +109,7 @@ fn logged(cluster: &NamespacedCluster, what: &str) {
 }
 
 #[test]
-fn strangers_and_overreaching_nodes_are_refused_and_logged() {
+fn unauthorized_clients_and_nodes_are_denied_and_logged() {
     let cluster = cluster(2, 1, &[]);
     let controller = format!("{}:4600", cluster.host("node1").address);
 
@@ -133,7 +132,7 @@ fn strangers_and_overreaching_nodes_are_refused_and_logged() {
     assert!(!story.contains(end) && !story.contains(&other_end), "a token is not printed: {story}");
     logged(&cluster, "token");
 
-    // A node that asks for the assignment of another one.
+    // A node that requests another node's assignment.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     let (_, own) = identity(&cluster, "node2");
     let (other, _) = identity(&cluster, "node1");
@@ -160,20 +159,20 @@ fn strangers_and_overreaching_nodes_are_refused_and_logged() {
     let answer = runtime.block_on(client.invoke::<Value>(routes::STACKS, &[], Duration::from_secs(30)));
     assert!(matches!(&answer, Err(ClientError::Refused(body)) if body.code == ErrorCode::Forbidden), "{answer:?}");
 
-    // Nor read what is counted.
+    // Nor may it read metrics.
     let answer = runtime.block_on(client.stream(routes::METRICS, &[], None::<&()>)).err();
     assert!(matches!(&answer, Some(ClientError::Refused(body)) if body.code == ErrorCode::Forbidden), "{answer:?}");
 
-    // Nor without any certificate.
+    // Neither may a client without a certificate.
     let url = format!("https://{controller}/metrics");
     let output = std::process::Command::new("curl")
         .args(["--insecure", "--silent", "--show-error", "--max-time", "60", "--write-out", " %{http_code}", &url])
         .output()
         .expect("curl runs");
     let answer = text(&output);
-    assert!(answer.contains("certificate is needed") && answer.contains(" 401"), "{answer}");
+    assert!(answer.contains("certificate is required") && answer.contains(" 401"), "{answer}");
 
-    // A certificate of another cluster's authority: the connection ends in the handshake.
+    // A certificate from another cluster's CA fails the handshake.
     let foreign = crate::cluster(1, 1, &[]);
     let (_, theirs) = identity(&foreign, "node1");
     let (_, ours) = identity(&cluster, "node2");
@@ -183,7 +182,7 @@ fn strangers_and_overreaching_nodes_are_refused_and_logged() {
     logged(&cluster, "handshake");
     foreign.down();
 
-    // A certificate of this cluster's authority that has ended: it is good for its renewal alone.
+    // An expired certificate from this cluster's CA is accepted only for renewal.
     let answer = ask(&expired(&cluster, "node2"));
     assert!(
         matches!(&answer, Err(ClientError::Refused(body)) if body.code == ErrorCode::Unauthenticated),
@@ -195,7 +194,7 @@ fn strangers_and_overreaching_nodes_are_refused_and_logged() {
 }
 
 #[test]
-fn every_host_tells_operators_what_it_counts() {
+fn every_host_serves_metrics_to_operators() {
     let cluster = cluster(2, 1, &[]);
     let exported = cluster.stack_ok(&["context", "export", "prometheus"]);
     let context: Value = serde_json::from_str(&exported).expect("JSON");
@@ -222,7 +221,7 @@ fn every_host_tells_operators_what_it_counts() {
             assert!(text.contains(line), "{host}: {text}");
         }
         assert_eq!(text.matches("# EOF").count(), 1, "{text}");
-        // The same on the host itself, for whoever may open its socket.
+        // The same on the host itself, for any user with access to its socket.
         let socket = Endpoint::Socket(cluster.host(host).stackd_socket);
         let local = Client::new(socket, None).expect("a client");
         let answer = runtime.block_on(local.stream(routes::METRICS, &[], None::<&()>));
@@ -232,7 +231,7 @@ fn every_host_tells_operators_what_it_counts() {
 }
 
 #[test]
-fn a_host_with_a_copied_disk_is_refused_and_named() {
+fn host_with_a_cloned_disk_is_rejected_and_reported() {
     let cluster = cluster(4, 3, &[]);
     let file = cluster.file("shop.yml", &web(4, "one"));
     cluster.stack_ok(&["deploy", &file]);
@@ -260,7 +259,7 @@ fn a_host_with_a_copied_disk_is_refused_and_named() {
     cluster.wait("refusal that says why", || {
         let mut command = cluster.command(&["node", "ls"]);
         let said = text(&command.env("STACK_SOCKET", &socket).output().expect("stack runs"));
-        if said.contains("the cluster refuses this host") && said.contains("a copy of its disk") {
+        if said.contains("the cluster rejects this host") && said.contains("a copy of its disk") {
             Ok(())
         } else {
             Err(said)
@@ -269,9 +268,9 @@ fn a_host_with_a_copied_disk_is_refused_and_named() {
     cluster.wait("finding", || {
         let output = cluster.stack(&["doctor"]);
         let said = text(&output);
-        if said.contains("has a copy of this one's disk") { Ok(()) } else { Err(said) }
+        if said.contains("has a copy of this host's disk") { Ok(()) } else { Err(said) }
     });
-    // Its tasks run elsewhere, each once.
+    // Its tasks run elsewhere, without duplicates.
     let tasks = cluster.wait_ready("shop/web", 4);
     assert!(tasks.iter().all(|task| task["node"] != "node4"), "{tasks:#?}");
     let docker = cluster.host("node4").docker_host;
@@ -285,17 +284,17 @@ fn a_host_with_a_copied_disk_is_refused_and_named() {
 }
 
 #[test]
-fn a_host_that_was_removed_asks_once_in_a_while() {
+fn removed_host_retries_with_backoff() {
     let cluster = cluster(2, 1, &[]);
-    // It does not hear of it.
+    // The host is down, so it is not notified.
     cluster.dev(&["kill", "node2"]);
     cluster.stack_ok(&["node", "rm", "node2", "--force"]);
     cluster.dev(&["restart", "node2"]);
     let log = |host: &str| std::fs::read_to_string(cluster.host_directory(host).join("log/stackd.log")).expect("a log");
     cluster.wait("word that it is refused", || {
-        if log("node2").contains("the cluster refuses this host") { Ok(()) } else { Err(()) }
+        if log("node2").contains("the cluster rejects this host") { Ok(()) } else { Err(()) }
     });
-    // Its pauses grow: two refusals in a row are seconds apart.
+    // Its backoff grows until two consecutive rejections are seconds apart.
     cluster.wait("a pause of two seconds", || {
         let log = log("node1");
         let refused: Vec<f64> =
@@ -305,7 +304,7 @@ fn a_host_that_was_removed_asks_once_in_a_while() {
     cluster.down();
 }
 
-/// The time of a line of a log, which begins with `2026-01-31T23:59:59.000000Z`.
+/// The time of a log line, which starts with `2026-01-31T23:59:59.000000Z`.
 fn second_of_the_day(line: &str) -> Option<f64> {
     let time = line.split_once('T')?.1.split_once('Z')?.0;
     let parts: Vec<f64> = time.split(':').map_while(|part| part.parse().ok()).collect();

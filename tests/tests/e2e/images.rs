@@ -1,4 +1,4 @@
-//! Images as registries really have them, and the image that a name means at a deploy.
+//! Real-world image layouts, and resolving image names at deploy time.
 
 use std::process::Command;
 
@@ -15,7 +15,7 @@ const MANIFEST: &str = "application/vnd.oci.image.manifest.v1+json";
 const INDEX: &str = "application/vnd.oci.image.index.v1+json";
 const EMPTY_LAYER: [u8; 1024] = [0; 1024];
 
-/// One host that reaches a registry, and its name there.
+/// One host that can reach a registry, and the registry's name on that host.
 fn host_with(registry: &Registry, flags: &[&str]) -> (NamespacedCluster, String, Forwarder) {
     let forwarder = Forwarder::start(registry.address().parse().unwrap());
     let insecure = format!("gateway:{}", forwarder.port);
@@ -41,7 +41,7 @@ fn sh(directory: &std::path::Path, script: &str) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Puts an index in which all other entries come before the image of this host.
+/// Pushes an index in which this host's image is the last entry.
 fn put_index(registry: &Registry, name: &str, manifest: &str, linux: usize, windows: usize) {
     let decoy = registry.put_content(name, &[&EMPTY_LAYER], &json!({})).unwrap();
     let attestation = decoy.replace("application/vnd.oci.image.layer.v1.tar", "application/vnd.in-toto+json");
@@ -116,7 +116,7 @@ fn assert_deploy(cluster: &NamespacedCluster, image: &str, succeeds: bool, part:
 }
 
 #[test]
-fn a_deploy_never_keeps_an_old_image_in_silence() {
+fn deploy_never_silently_keeps_an_old_image() {
     let mut registry = Registry::start_with_password("ci", "valid").unwrap();
     let (cluster, address, _forwarder) = host_with(&registry, &["--set", "registry_listen=\"0.0.0.0:5000\""]);
     let login = |password: &str| {
@@ -139,12 +139,12 @@ fn a_deploy_never_keeps_an_old_image_in_silence() {
     login("expired");
     assert_deploy(&cluster, &image, false, "renew the login");
     registry.stop();
-    assert_deploy(&cluster, &image, true, "the last known version is used");
+    assert_deploy(&cluster, &image, true, "using the last known version");
     cluster.down();
 }
 
 #[test]
-fn the_own_registry_has_the_names_of_its_certificate_and_follows_a_renewal() {
+fn cluster_registry_uses_its_certificate_names_and_follows_a_renewal() {
     let directory = tempfile::tempdir().unwrap();
     let issue = || {
         let key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout key";
@@ -168,7 +168,7 @@ fn the_own_registry_has_the_names_of_its_certificate_and_follows_a_renewal() {
     let public = cluster.file("key.pub", &sh(directory.path(), "openssl pkey -in key -pubout"));
     cluster.stack_ok(&["image", "trust", "add", "release", "--key", &public, "--image", "registry.test:5000/busy*"]);
     for image in ["busybox:test", "registry.test:5000/busybox:test"] {
-        assert_deploy(&cluster, image, false, "needs a signature");
+        assert_deploy(&cluster, image, false, "requires a signature");
     }
     let route = format!("registry.test:5000:{}", host.address);
     cluster.wait("the renewed certificate", || {

@@ -1,4 +1,4 @@
-//! The cluster asks the hosts what they run and what their disks have.
+//! The cluster's inventory of what hosts run and store.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::cluster;
 use crate::commands::{on, on_ok};
 use crate::guests::docker;
 
-/// Like a database, it sets up an empty volume.
+/// Like a database, it initializes an empty volume.
 pub fn database(version: &str, rest: &str) -> String {
     format!(
         r#"name: shop
@@ -35,7 +35,7 @@ pub fn write(cluster: &NamespacedCluster, row: &str) {
     cluster.stack_ok(&["exec", "shop/db", "sh", "-c", &format!("echo {row} >/data/rows")]);
 }
 
-/// The host gets an empty disk.
+/// Gives the host an empty disk.
 pub fn rebuild(cluster: &NamespacedCluster, host: &str) {
     cluster.dev(&["kill", host]);
     std::fs::remove_dir_all(cluster.host_directory(host).join("state")).unwrap();
@@ -57,7 +57,7 @@ fn move_to(cluster: &NamespacedCluster, node: &str) {
 }
 
 #[test]
-fn work_that_is_newer_than_the_backup_goes_on_after_a_restore() {
+fn work_newer_than_the_backup_survives_a_restore() {
     let cluster = cluster(3, 1, &[]);
     cluster.stack_ok(&["node", "drain", "node1"]);
     let old = cluster.file("old.yml", &database("one", VOLUME));
@@ -116,7 +116,7 @@ secrets: {key: {file: ./key}}
         assert_eq!(key, "open-sesame");
     }
 
-    // The current file changes nothing, and the file of the backup's time is a real change.
+    // Deploying the current file changes nothing, while the file from the time of the backup is a real change.
     cluster.stack_ok(&["deploy", &blog]);
     assert_eq!(tasks(), before);
     cluster.stack_ok(&["deploy", &cluster.file("old.yml", &database("one", VOLUME))]);
@@ -136,7 +136,7 @@ fn a_task_finds_its_volume_or_waits() {
     let data = cluster.host_directory("node2").join("state/volumes/shop_rows");
     assert!(docker(&["volume", "create", "shop_rows"]).status.success());
     std::fs::write(data.join("_data/rows"), "by hand").unwrap();
-    // A deploy that fits nowhere shows when the cluster has heard of the volume.
+    // An unschedulable deploy shows when the cluster has learned about the volume.
     let elsewhere = format!("    deploy: {{placement: {{constraints: [node.hostname==none]}}}}\n{VOLUME}");
     cluster.stack_ok(&["deploy", "--detach", &cluster.file("shop.yml", &database("one", &elsewhere))]);
     cluster.wait("the inventory", || {
@@ -166,12 +166,16 @@ fn a_task_finds_its_volume_or_waits() {
     assert!(!data.exists());
     cluster.wait("a finding", || {
         let found = text(&cluster.stack(&["doctor"]));
-        if found.contains("shop_rows should be here") && !found.contains("nothing that") { Ok(()) } else { Err(found) }
+        if found.contains("shop_rows should be on this host") && !found.contains("no packets from") {
+            Ok(())
+        } else {
+            Err(found)
+        }
     });
     cluster.stack_ok(&["volume", "restore", "shop_rows", &archive]);
     assert_eq!(rows(&cluster), "by hand");
 
-    // As with Docker, the volume of a removed stack can be removed, and the next deploy begins anew.
+    // As in Docker, a removed stack's volume can be removed, and the next deploy starts fresh.
     cluster.stack_ok(&["rm", "shop"]);
     cluster.wait("the removal", || {
         let output = docker(&["volume", "rm", "shop_rows"]);

@@ -1,4 +1,4 @@
-//! Jobs, the history of stacks, stopped services and events, on one cluster.
+//! Jobs, stack history, stopped services and events, on one cluster.
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
@@ -43,7 +43,7 @@ fn service(cluster: &NamespacedCluster, name: &str) -> Value {
     found.find(|service| service["key"] == format!("batch/{name}")).cloned().expect("the service")
 }
 
-/// How often a line was written by all tasks of a service.
+/// Counts how often a line was printed across all tasks of a service.
 fn written(cluster: &NamespacedCluster, name: &str, line: &str) -> usize {
     cluster.stack_ok(&["logs", name]).lines().filter(|written| written.ends_with(line)).count()
 }
@@ -56,10 +56,10 @@ fn wait_written(cluster: &NamespacedCluster, name: &str, line: &str, times: usiz
 }
 
 #[test]
-fn jobs_run_versions_return_and_services_stop() {
+fn jobs_rollbacks_and_stopped_services() {
     let cluster = cluster(2, 1, &[]);
 
-    // The deploy waits for the job, and the other service for it.
+    // Both the deploy and the other service wait for the job.
     let first = file(&cluster, "echo migrated 1", "one");
     cluster.stack_ok(&["deploy", &first]);
     assert_eq!(service(&cluster, "migrate")["job"]["completed"], 3);
@@ -68,21 +68,21 @@ fn jobs_run_versions_return_and_services_stop() {
     wait_written(&cluster, "batch/migrate", "migrated 1", 3);
     wait_written(&cluster, "batch/web", "read one", 1);
 
-    // A new version runs again, the same one does not.
+    // A new version runs again, but the same one does not.
     let second = file(&cluster, "echo migrated 2", "two");
     cluster.stack_ok(&["deploy", &second]);
     cluster.stack_ok(&["deploy", &second]);
     wait_written(&cluster, "batch/migrate", "migrated 2", 3);
     wait_written(&cluster, "batch/web", "read two", 1);
 
-    // A job that fails fails the deploy. What waits for it stays as it is.
+    // A failing job fails the deploy. Its dependents are left unchanged.
     let bad = file(&cluster, "echo broken; exit 3", "three");
     let failed = cluster.stack(&["deploy", &bad]);
     assert_eq!(failed.status.code(), Some(4), "{}", text(&failed));
-    assert!(text(&failed).contains("tasks of migrate failed for good"), "{}", text(&failed));
+    assert!(text(&failed).contains("tasks of migrate failed permanently"), "{}", text(&failed));
     assert_eq!(written(&cluster, "batch/web", "read three"), 0);
 
-    // The whole stack returns, with its secret.
+    // The whole stack is rolled back, including its secret.
     cluster.stack_ok(&["rollback", "batch"]);
     wait_written(&cluster, "batch/migrate", "migrated 2", 6);
     let versions = cluster.json(&["history", "batch"]);
@@ -95,12 +95,12 @@ fn jobs_run_versions_return_and_services_stop() {
     wait_written(&cluster, "batch/web", "read one", 2);
     let unknown = cluster.stack(&["rollback", "batch", "--to", "1"]);
     assert_eq!(unknown.status.code(), Some(6), "{}", text(&unknown));
-    // One service alone returns, with what it read.
+    // A single service is rolled back, including what it read.
     cluster.stack_ok(&["rollback", "batch/web"]);
     wait_written(&cluster, "batch/web", "read two", 2);
     wait_written(&cluster, "batch/migrate", "migrated 1", 6);
 
-    // Events follow what happens.
+    // Events are streamed as they happen.
     let mut follower = cluster.command(&["events", "--follow", "batch", "--format", "json"]);
     let mut follower = follower.stdout(Stdio::piped()).spawn().expect("started");
     let mut events = BufReader::new(follower.stdout.take().expect("an output")).lines();
@@ -110,7 +110,7 @@ fn jobs_run_versions_return_and_services_stop() {
     };
     next(r#""type":"stack","stack":"batch","action":"created""#);
 
-    // Stopped services start again by request, and by a deploy.
+    // Stopped services start again on request, and on a deploy.
     cluster.stack_ok(&["scale", "batch/web=2"]);
     cluster.stack_ok(&["stop", "batch/web"]);
     next(r#""type":"service","service":"batch/web","action":"stopped""#);
@@ -124,7 +124,7 @@ fn jobs_run_versions_return_and_services_stop() {
     cluster.stack_ok(&["deploy", &first]);
     cluster.wait_ready("batch/web", 1);
 
-    // One task is replaced alone.
+    // Replace a single task.
     cluster.stack_ok(&["scale", "batch/web=2"]);
     let ids = |cluster: &NamespacedCluster| {
         let tasks = cluster.wait_ready("batch/web", 2);

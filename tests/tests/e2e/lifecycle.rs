@@ -1,4 +1,4 @@
-//! Dependencies, hooks, and the finer settings of containers, checked in the kernel.
+//! Dependencies, hooks and advanced container settings, verified in the kernel.
 
 use crate::cluster;
 
@@ -32,7 +32,7 @@ volumes:
 "#;
 
 #[test]
-fn services_start_in_the_order_of_their_needs_and_hooks_run_around_their_lives() {
+fn services_start_in_dependency_order_and_run_their_hooks() {
     let cluster = cluster(1, 1, &[]);
     let file = cluster.file("lifecycle.yml", STACK);
     cluster.stack_ok(&["deploy", &file]);
@@ -42,12 +42,12 @@ fn services_start_in_the_order_of_their_needs_and_hooks_run_around_their_lives()
         let path = cluster.host_directory("node1").join("state/volumes/shop_data/_data/hooks");
         std::fs::read_to_string(&path).map_err(|error| format!("{}: {error}", path.display()))
     };
-    // The deploy waited for what runs after the start.
+    // The deploy waited for the post-start hook.
     assert_eq!(hooks(&cluster).as_deref(), Ok("started\n"));
     let task = &cluster.tasks("shop/web")[0];
     assert_eq!(task["restarts"], 0);
 
-    // One that fails is told, and its container starts again until it does not.
+    // A failing hook is reported, and its container restarts until the hook succeeds.
     let broken =
         cluster.file("broken.yml", &STACK.replace("[sh, -c, \"echo started >> /data/hooks\"]", "[sh, -c, \"exit 7\"]"));
     let output = cluster.stack(&["deploy", &broken, "--timeout", "8s"]);
@@ -63,7 +63,7 @@ fn services_start_in_the_order_of_their_needs_and_hooks_run_around_their_lives()
 }
 
 #[test]
-fn the_finer_keys_of_a_container_are_what_the_kernel_shows() {
+fn advanced_container_settings_reach_the_kernel() {
     let cluster = cluster(1, 1, &[]);
     let file = cluster.file(
         "finer.yml",

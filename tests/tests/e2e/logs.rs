@@ -1,4 +1,4 @@
-//! Logs of tasks: long ones, many at once, stalled readers, restarted containers.
+//! Task logs: long logs, many at once, stalled readers and restarted containers.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
@@ -9,7 +9,7 @@ use stack_testkit::namespaced::{NamespacedCluster, PATIENCE, text};
 
 use crate::cluster;
 
-/// A task that says `lines` lines and stays.
+/// A task that prints `lines` lines and keeps running.
 fn talker(lines: u32, width: usize, replicas: u32) -> String {
     let filler = "x".repeat(width);
     format!(
@@ -26,7 +26,7 @@ services:
     )
 }
 
-/// Makes a context that knows one controller alone.
+/// Creates a context that knows only one controller.
 fn through(cluster: &NamespacedCluster, host: &str) {
     let mut context: Value = serde_json::from_str(&cluster.stack_ok(&["context", "export", "eve"])).expect("JSON");
     context["remote"]["controllers"] = serde_json::json!([format!("{}:4600", cluster.host(host).address)]);
@@ -57,7 +57,7 @@ fn a_long_log_arrives_whole_through_every_controller() {
     cluster.down();
 }
 
-/// `stack logs` whose output nobody takes.
+/// A `stack logs` process whose output is never read.
 struct StandsStill(Child);
 
 impl Drop for StandsStill {
@@ -68,7 +68,7 @@ impl Drop for StandsStill {
 }
 
 #[test]
-fn readers_that_stand_still_cost_nobody_else_anything() {
+fn stalled_readers_do_not_affect_others() {
     let cluster = cluster(3, 3, &[]);
     let (replicas, lines) = (20, 3000);
     let file = cluster.file("talk.yml", &talker(lines, 1000, replicas));
@@ -92,7 +92,7 @@ fn readers_that_stand_still_cost_nobody_else_anything() {
     cluster.down();
 }
 
-/// The lines of a command that goes on.
+/// Streams the output lines of a running command.
 fn lines_of(child: &mut Child) -> mpsc::Receiver<String> {
     let output = BufReader::new(child.stdout.take().expect("a pipe"));
     let (sender, receiver) = mpsc::channel();
@@ -107,7 +107,7 @@ fn lines_of(child: &mut Child) -> mpsc::Receiver<String> {
 }
 
 #[test]
-fn a_follower_stays_with_a_task_whose_container_is_started_again() {
+fn follower_keeps_following_a_restarted_container() {
     let cluster = cluster(1, 1, &[]);
     let file = cluster.file(
         "again.yml",
@@ -147,7 +147,7 @@ services:
 }
 
 #[test]
-fn without_a_majority_the_cluster_is_still_shown() {
+fn cluster_is_readable_without_a_quorum() {
     let cluster = cluster(3, 3, &[]);
     let file = cluster.file("talk.yml", &talker(3, 1, 3));
     cluster.stack_ok(&["deploy", &file]);
@@ -158,8 +158,8 @@ fn without_a_majority_the_cluster_is_still_shown() {
     let on_left = |arguments: &[&str]| {
         cluster.command(arguments).env("STACK_SOCKET", cluster.host(left).stackd_socket).output().expect("runs")
     };
-    let note = "the controllers have no majority: node2, node3 cannot be reached; showing the last known state";
-    // A leader knows for a moment more that no other one can have been elected.
+    let note = "the controllers have no quorum: node2, node3 cannot be reached; showing the last known state";
+    // A leader's lease remains valid briefly after it loses the quorum.
     cluster.wait("the majority to be missed", || {
         let told = text(&on_left(&["ls"]));
         if told.contains(note) { Ok(()) } else { Err(told) }
@@ -188,10 +188,10 @@ fn without_a_majority_the_cluster_is_still_shown() {
 }
 
 #[test]
-fn a_context_outlives_the_controllers_that_it_was_made_with() {
+fn context_outlives_its_original_controllers() {
     let cluster = cluster(3, 3, &[]);
     through(&cluster, "node1");
-    // It learns the others by any command.
+    // Any command teaches the context about the other controllers.
     cluster.stack_ok(&["--context", "node1", "ls"]);
     let address = |host: &str| format!("{}:4600", cluster.host(host).address);
     let known = || cluster.json(&["context", "ls"]).as_array().cloned().unwrap_or_default();
@@ -199,7 +199,7 @@ fn a_context_outlives_the_controllers_that_it_was_made_with() {
     let learned = of("node1").expect("a context");
     assert!(["node1", "node2", "node3"].iter().all(|host| learned.contains(&address(host))), "{learned}");
 
-    // The first one leaves the cluster, and goes on listening.
+    // The first controller leaves the cluster but keeps listening.
     cluster.stack_ok(&["node", "rm", "--force", "node1"]);
     let nodes = cluster.stack_ok(&["--context", "node1", "node", "ls"]);
     assert!(!nodes.contains("node1"), "{nodes}");

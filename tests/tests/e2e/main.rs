@@ -1,4 +1,5 @@
-//! Clusters of namespaced hosts with the real programs: one promise of the product for each test.
+//! End-to-end tests on clusters of namespaced hosts with the real binaries. Each test covers one guarantee of the
+//! product.
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -56,14 +57,14 @@ fn cluster(nodes: u8, controllers: u8, flags: &[&str]) -> NamespacedCluster {
     cluster
 }
 
-/// Incompressible content, from the kernel: generating 100 MB in a debug build takes several seconds.
+/// Incompressible data from the kernel, because generating 100 MB in a debug build takes several seconds.
 fn noise(bytes: usize) -> Vec<u8> {
     let mut noise = vec![0; bytes];
     std::fs::File::open("/dev/urandom").and_then(|mut file| file.read_exact(&mut noise)).expect("random bytes");
     noise
 }
 
-/// A stack of a published web service that names its container and a worker.
+/// A stack with a worker and a published web service that reports its container's name.
 fn web(replicas: u32, greeting: &str) -> String {
     format!(
         r#"name: shop

@@ -1,4 +1,4 @@
-//! Data under a relative mount is durable, and the client's disk never decides whether it stays attached.
+//! Data under a relative mount is durable, and stays attached regardless of what is on the client's disk.
 
 use std::fs;
 use std::io::Read as _;
@@ -9,7 +9,7 @@ use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 
-/// A cluster whose scratch directory is the project, and the home directory.
+/// A cluster whose scratch directory is both the project and the home directory.
 struct Project(NamespacedCluster);
 
 impl Project {
@@ -26,7 +26,7 @@ impl Project {
         self.write("compose.yaml", &format!("name: shop\nx-base: &base {base}\n{rest}"), 0o644);
     }
 
-    /// The output of both streams.
+    /// Returns stdout and stderr combined.
     fn run(&self, command: &str) -> String {
         let output = self.0.command(&[command]).env("HOME", self.0.scratch()).output().unwrap();
         assert!(output.status.success(), "{}\n{}", text(&output), self.0.logs());
@@ -128,7 +128,7 @@ fn a_reader_of_100_megabytes_fails_over_and_a_writer_moves_with_its_data() {
 
     project.sh("web", "rm /site/large; printf x >/site/upload");
     project.wait_for(&["volume", "ls"], "shop_site");
-    // The first host still has its unchanged copy, and its former task until it hears the leader.
+    // The first host still has its unchanged copy, and its previous task until it hears from the leader.
     project.0.wait("a move", || {
         let output = project.0.stack(&["volume", "move", "shop_site", "--to", &first]);
         if output.status.success() { Ok(()) } else { Err(text(&output)) }
@@ -164,10 +164,10 @@ fn the_old_task_has_its_files_again_after_a_failed_update() {
 }
 
 #[test]
-fn a_tmpfs_of_an_earlier_release_goes_with_a_warning_and_never_returns() {
+fn tmpfs_from_an_earlier_release_is_dropped_with_a_warning_for_good() {
     let project = Project(cluster(1, 1, &[]));
     project.write("data/seed", "1", 0o644);
-    // Earlier releases made this of `./data:/data`.
+    // Earlier releases converted `./data:/data` to this.
     let earlier = "services:
   db: {<<: *base, volumes: [{type: tmpfs, target: /data, tmpfs: {mode: 0755}}], configs: [{source: data-seed, target: /data/seed}]}
 configs: {data-seed: {file: data/seed}}";
@@ -207,11 +207,11 @@ fn the_volume_of_an_image_survives_restarts_and_updates() {
     };
     let deploy = |version: u8| {
         dockerfile(&format!("ENV V={version}\nCMD exec sleep 9999"));
-        project.run("deploy").matches("without a name or backup at /data").count()
+        project.run("deploy").matches("anonymous volume at /data, which is not backed up").count()
     };
     assert_eq!(deploy(1), 1);
     project.sh("db", "printf x | tee /data/row /cache/row");
-    // More than the history of a slot keeps, so the container that created the volumes goes.
+    // Restart more often than a slot's history holds, so that the container that created the volumes is removed.
     for _ in 0..6 {
         project.0.stack_ok(&["restart", "shop/db"]);
     }

@@ -1,4 +1,4 @@
-//! Moves of volumes between hosts that are killed meanwhile.
+//! Volume moves between hosts that are killed during the move.
 
 use std::path::PathBuf;
 
@@ -35,7 +35,7 @@ fn begin_move(cluster: &NamespacedCluster, to: &str) {
     });
 }
 
-/// Waits until the data is copied, or the move is over.
+/// Waits until the data is copied or the move has ended.
 fn wait_for_copy(cluster: &NamespacedCluster) {
     cluster.wait("a copy", || {
         let volume = volume(cluster);
@@ -46,7 +46,7 @@ fn wait_for_copy(cluster: &NamespacedCluster) {
     });
 }
 
-/// Waits until no move and no outdated copy is left, and one task runs on a host with all data.
+/// Waits until no move or outdated copy remains, and one task runs on a host with all the data.
 fn wait_for_rest(cluster: &NamespacedCluster, large: &[u8]) -> String {
     let host = cluster.wait("one task and one copy", || {
         let ready: Vec<Value> = cluster.tasks("shop/db").into_iter().filter(|task| task["ready"] == true).collect();
@@ -70,7 +70,7 @@ fn a_volume_moves_with_its_task_whatever_is_killed() {
     std::fs::write(data(&cluster, &first).join("large"), &large).expect("written");
     let others: Vec<&str> = ["node1", "node2", "node3"].into_iter().filter(|node| *node != first).collect();
 
-    // Without trouble.
+    // Without failures.
     let refused = cluster.stack(&["volume", "move", "shop_rows", "--to", &first]);
     assert!(text(&refused).contains("already"), "{}", text(&refused));
     cluster.stack_ok(&["volume", "move", "shop_rows", "--to", others[0]]);
@@ -80,14 +80,14 @@ fn a_volume_moves_with_its_task_whatever_is_killed() {
     let inspected: Value = serde_json::from_str(&cluster.stack_ok(&["volume", "inspect", "shop_rows"])).expect("JSON");
     assert_eq!(inspected["labels"]["team"], "blue");
 
-    // The target is killed in the middle: the source has the task again, or the target when it is back.
+    // The target is killed midway. The task ends up on the source, or on the target once it is back.
     cluster.stack_ok(&["volume", "move", "shop_rows", "--to", others[1], "--detach"]);
     wait_for_copy(&cluster);
     cluster.dev(&["kill", others[1]]);
     cluster.dev(&["restart", others[1]]);
     let at = wait_for_rest(&cluster, &large);
 
-    // The source is killed in the middle, with its controller.
+    // The source and its controller are killed midway.
     let to = ["node1", "node2", "node3"].into_iter().find(|node| *node != at).expect("another host");
     begin_move(&cluster, to);
     wait_for_copy(&cluster);
@@ -95,7 +95,7 @@ fn a_volume_moves_with_its_task_whatever_is_killed() {
     cluster.dev(&["restart", &at]);
     assert_eq!(wait_for_rest(&cluster, &large), to);
 
-    // The leader's daemon is killed in the middle.
+    // The leader's daemon is killed midway.
     let leader = cluster.json(&["node", "ls"]);
     let leader = leader.as_array().and_then(|nodes| nodes.iter().find(|node| node["leader"] == true)).cloned();
     let leader = leader.expect("a leader")["name"].as_str().expect("a name").to_owned();
@@ -109,7 +109,7 @@ fn a_volume_moves_with_its_task_whatever_is_killed() {
     cluster.down();
 }
 
-/// The steps of a move on the hosts.
+/// The crash points of a move on the hosts.
 const STEPS: [&str; 4] = ["transfer.begun", "transfer.unpacked", "transfer.noted", "transfer.exchanged"];
 
 #[test]
@@ -138,7 +138,7 @@ fn a_move_continues_after_a_crash_at_each_step() {
             if is_accepted {
                 return Err("all daemons run".to_owned());
             }
-            // The crash may take the answer along, and the host of the last crash may still count as down.
+            // The crash may lose the response, and the host of the previous crash may still count as down.
             let moved = cluster.stack(&["volume", "move", "shop_rows", "--to", to, "--detach"]);
             is_accepted = moved.status.success();
             Err(text(&moved))

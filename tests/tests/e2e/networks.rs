@@ -1,4 +1,4 @@
-//! Overlay networks: names, virtual addresses, published ports, and updates without lost requests.
+//! Overlay networks: DNS, VIPs, published ports, and updates without lost requests.
 
 use std::collections::BTreeSet;
 use std::io::{Read, Write};
@@ -59,7 +59,7 @@ networks:
 }
 
 #[test]
-fn services_find_and_reach_each_other_on_every_host_and_nobody_elses() {
+fn services_reach_each_other_on_every_host_but_not_across_networks() {
     let cluster = cluster(3, 3, &[]);
     let path = cluster.file("net.yml", &file(3, "one", "stop-first"));
     cluster.stack_ok(&["deploy", &path]);
@@ -70,7 +70,7 @@ fn services_find_and_reach_each_other_on_every_host_and_nobody_elses() {
 
     let mut virtual_addresses = BTreeSet::new();
     for client in &clients {
-        // One address of each family for the name, the stack's and the alias.
+        // One address per family for the service name, the stack-qualified name and the alias.
         for name in ["web", "web.net", "shop-front", "WEB"] {
             let found = cluster.wait("a name", || match addresses(client, name) {
                 Ok(found) if found.len() == 2 => Ok(found),
@@ -83,7 +83,7 @@ fn services_find_and_reach_each_other_on_every_host_and_nobody_elses() {
             other => Err(format!("{other:?}")),
         });
         assert!(tasks.is_disjoint(virtual_addresses.first().expect("the address")));
-        // The name leads to every task, wherever it runs, by both families.
+        // The name reaches every task on any host, over both address families.
         for address in virtual_addresses.first().expect("the address") {
             let mut hosts = BTreeSet::new();
             cluster.wait("every task to answer", || {
@@ -95,11 +95,11 @@ fn services_find_and_reach_each_other_on_every_host_and_nobody_elses() {
         }
         let answer = inside(client, &["/bin/busybox", "wget", "-q", "-O", "-", "http://web:8080/"]);
         assert!(answer.as_ref().is_ok_and(|answer| answer.starts_with("one node")), "{answer:?}");
-        // What is on another network has no name here, and no way leads there.
+        // A service on another network is neither resolvable nor reachable.
         assert!(addresses(client, "hidden").is_err(), "{:?}", addresses(client, "hidden"));
         let hidden_address = addresses(&hidden[0], "tasks.hidden").expect("its own name");
         let hidden_address = *hidden_address.first().expect("an address");
-        // Whoever else may answer to that address outside, it is not the service.
+        // Something outside may respond on that address, but it must not be the service.
         let reached = std::thread::scope(|scope| {
             let ask = move || get(SocketAddr::new(hidden_address, 8080), "/etc/hostname").is_ok();
             scope.spawn(move || within(client, ask)).join().expect("no panic")
@@ -116,7 +116,7 @@ fn services_find_and_reach_each_other_on_every_host_and_nobody_elses() {
         let answer = cluster.wait("an answer", || get((host.address, 8080), "/"));
         assert_eq!(answer.trim(), format!("one {node}"));
     }
-    // With none the name is still there, and connections are refused at once.
+    // With zero replicas the name still resolves, and connections are refused immediately.
     cluster.stack_ok(&["scale", "net/web=0"]);
     cluster.wait_ready("net/web", 0);
     let address = virtual_addresses.first().expect("the address").first().copied().expect("IPv4");
@@ -130,7 +130,7 @@ fn services_find_and_reach_each_other_on_every_host_and_nobody_elses() {
 }
 
 #[test]
-fn two_stacks_meet_on_a_network_that_was_made_by_hand() {
+fn two_stacks_share_a_manually_created_network() {
     let cluster = cluster(2, 1, &[]);
     let stack = |name: &str, service: &str, command: &str| {
         format!(
@@ -175,7 +175,7 @@ networks:
     cluster.down();
 }
 
-/// The connections to an address that the calling thread's network namespace tracks and that have not ended in order.
+/// The conntrack entries for an address in the calling thread's network namespace that were not closed cleanly.
 fn tracked(address: SocketAddr) -> String {
     let (host, port) = (format!("dst={} ", address.ip()), format!("dport={} ", address.port()));
     let connections = std::fs::read_to_string("/proc/thread-self/net/nf_conntrack").unwrap_or_default();
@@ -184,7 +184,7 @@ fn tracked(address: SocketAddr) -> String {
     open.join("; ")
 }
 
-/// Asks again and again until told to stop; what fails is kept.
+/// Sends requests until stopped, and records the failures.
 fn ask(stop: &AtomicBool, failed: &Mutex<Vec<String>>, asked: &AtomicUsize, who: &str, address: SocketAddr) {
     let since = Instant::now();
     while !stop.load(Ordering::Relaxed) {
@@ -196,7 +196,7 @@ fn ask(stop: &AtomicBool, failed: &Mutex<Vec<String>>, asked: &AtomicUsize, who:
             failed.lock().expect("no panic").push(failure);
         }
         asked.fetch_add(1, Ordering::Relaxed);
-        // The hosts share the processors with their clients.
+        // The hosts share the CPUs with their clients.
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -209,8 +209,8 @@ fn update_under_load(cluster: &NamespacedCluster, change: &[&str]) {
     });
 }
 
-/// While `change` is made, these clients ask the service by its virtual address and somebody outside asks every host's
-/// published port, again and again; no request may fail.
+/// While `change` runs, the clients continuously request the service's VIP, and an external client requests every
+/// host's published port. No request may fail.
 fn under_load(cluster: &NamespacedCluster, clients: &[Value], change: impl FnOnce()) {
     let address = *addresses(&clients[0], "web").expect("a name").first().expect("IPv4");
     let hosts = cluster.hosts();
@@ -243,12 +243,12 @@ fn under_load(cluster: &NamespacedCluster, clients: &[Value], change: impl FnOnc
 }
 
 #[test]
-fn no_request_fails_while_a_host_is_drained_and_taken_back() {
+fn no_request_fails_while_a_host_is_drained_and_reactivated() {
     let cluster = cluster(3, 3, &[]);
     let path = cluster.file("net.yml", &file(6, "one", "stop-first"));
     cluster.stack_ok(&["deploy", &path]);
     cluster.wait_ready("net/web", 6);
-    // Those that are not drained themselves.
+    // Only the clients that are not on the drained host.
     let clients: Vec<Value> =
         cluster.wait_ready("net/client", 3).into_iter().filter(|client| client["node"] != "node2").collect();
     let on_node2 = || cluster.tasks("net/web").iter().filter(|task| task["node"] == "node2").count();
@@ -261,7 +261,7 @@ fn no_request_fails_while_a_host_is_drained_and_taken_back() {
             if ready == 6 && left == 0 { Ok(()) } else { Err((ready, left)) }
         });
         cluster.stack_ok(&["node", "activate", "node2"]);
-        // It serves again.
+        // The host serves tasks again.
         let path = cluster.file("two.yml", &file(9, "one", "stop-first"));
         cluster.stack_ok(&["deploy", &path]);
         cluster.wait("tasks on the host", || if on_node2() > 0 { Ok(()) } else { Err("none") });
@@ -283,10 +283,10 @@ fn no_request_fails_while_a_service_is_replaced_or_scaled() {
     cluster.down();
 }
 
-/// Asks the container's name server for the IPv4 addresses of a name, as a resolver does: what is lost is sent again, but a
-/// refusal is an answer. In the network namespace of the container.
+/// Queries the container's DNS server for a name's IPv4 addresses. Like a resolver, it retries lost packets but treats
+/// a refusal as final. Call it in the container's network namespace.
 fn ask_name(name: &str) -> Result<Vec<Ipv4Addr>, String> {
-    // RFC 1035: an identifier, recursion desired, one question.
+    // RFC 1035: an id, recursion desired, one question.
     let mut query = vec![0x5a, 0xa5, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         query.push(u8::try_from(label.len()).map_err(|error| error.to_string())?);
@@ -302,7 +302,7 @@ fn ask_name(name: &str) -> Result<Vec<Ipv4Addr>, String> {
         socket.send(&query).map_err(failed)?;
         match socket.recv(&mut answer) {
             Ok(length) if answer[3] & 0x0f == 0 => {
-                // Each answer of ours is a pointer to the name, type, class, time to live, a length of 4 and the address.
+                // Each of our answer records is a name pointer, type, class, TTL, a length of 4 and the address.
                 let records = answer.get(query.len()..length).unwrap_or_default().chunks_exact(16);
                 let found =
                     records.take(usize::from(answer[7])).map(|one| Ipv4Addr::new(one[12], one[13], one[14], one[15]));
@@ -317,7 +317,7 @@ fn ask_name(name: &str) -> Result<Vec<Ipv4Addr>, String> {
 }
 
 #[test]
-fn nobody_notices_that_stackd_is_killed_and_started_again() {
+fn stackd_restart_does_not_disrupt_traffic() {
     let cluster = cluster(2, 1, &[]);
     let path = cluster.file("net.yml", &file(2, "one", "stop-first"));
     cluster.stack_ok(&["deploy", &path]);
@@ -350,7 +350,7 @@ fn nobody_notices_that_stackd_is_killed_and_started_again() {
         for name in ["node1", "node2", "node2"] {
             cluster.dev(&["kill", name, "--daemon"]);
             let before = asked.load(Ordering::Relaxed);
-            // Names wait, but what is balanced and published goes on without anybody.
+            // DNS queries wait, but load balancing and published ports keep working without the daemon.
             cluster.wait("requests without a daemon", || {
                 if asked.load(Ordering::Relaxed) > before + 20 { Ok(()) } else { Err("few were made") }
             });
@@ -374,12 +374,12 @@ fn nobody_notices_that_stackd_is_killed_and_started_again() {
     cluster.down();
 }
 
-/// The same as [`within`], from a thread that must stay where it is.
+/// Like [`within`], for a thread that must stay in its own namespace.
 fn within_thread<T: Send>(task: &Value, work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(|| within(task, work)).join().expect("no panic"))
 }
 
-/// What an echo server behind the PROXY protocol was sent before our own words: who asks, and where.
+/// The source and destination from the PROXY protocol header that an echo server received.
 fn proxied(address: SocketAddr) -> Result<(SocketAddr, SocketAddr, SocketAddr), String> {
     let failed = |error: std::io::Error| format!("{address}: {error}");
     let mut connection = TcpStream::connect_timeout(&address, Duration::from_secs(5)).map_err(failed)?;
@@ -400,7 +400,7 @@ fn proxied(address: SocketAddr) -> Result<(SocketAddr, SocketAddr, SocketAddr), 
     Ok((socket(&rest[..4], &rest[8..10]), socket(&rest[4..8], &rest[10..12]), own))
 }
 
-/// Who asks, as a server of ours sees it.
+/// The client address as our server sees it.
 fn who(address: SocketAddr) -> Result<IpAddr, String> {
     let failed = |error: std::io::Error| format!("{address}: {error}");
     let mut connection = TcpStream::connect_timeout(&address, Duration::from_secs(5)).map_err(failed)?;
@@ -413,7 +413,7 @@ fn who(address: SocketAddr) -> Result<IpAddr, String> {
 }
 
 #[test]
-fn servers_know_who_asks() {
+fn servers_see_the_client_address() {
     let cluster = cluster(2, 1, &[]);
     let path = cluster.file(
         "who.yml",
@@ -455,30 +455,31 @@ services:
     let [one, two] = ["node1", "node2"].map(|name| cluster.host(name).address);
     let mut octets = one.octets();
     octets[3] = 1;
-    // This machine's address on the link of the hosts.
+    // This machine's address on the hosts' link.
     let own = Ipv4Addr::from(octets);
 
-    // On the host of the task, in either mode: the client's own address.
+    // On the task's host, either mode preserves the client's address.
     for port in [8080, 8081] {
         assert_eq!(cluster.wait("an answer", || who(SocketAddr::from((one, port)))), IpAddr::from(own), "port {port}");
     }
-    // By another host, without the PROXY protocol: that host. Not published there in mode `host`.
+    // Through another host without the PROXY protocol, the server sees that host. In mode `host` the port is not
+    // published there.
     let seen = cluster.wait("an answer", || who(SocketAddr::from((two, 8080))));
     assert_ne!(seen, IpAddr::from(own));
     assert!(who(SocketAddr::from((two, 8081))).is_err());
-    // With it: the client, by every host.
+    // With the PROXY protocol, the server sees the client through every host.
     for host in [one, two] {
         let (from, to, from_here) = cluster.wait("an echo", || proxied(SocketAddr::from((host, 9000))));
         assert_eq!((from, to), (from_here, SocketAddr::from((host, 9000))));
         assert_eq!(from.ip(), IpAddr::from(own));
     }
-    // By a virtual address: the client's container.
+    // Through a VIP, the server sees the client's container.
     for client in &clients {
         let seen = within_thread(client, || who(SocketAddr::from((ask_name("seen")?[0], 8080)))).expect("an answer");
         let own = inside(client, &["/bin/busybox", "ip", "-o", "addr"]).expect("its addresses");
         assert!(own.contains(&format!(" {seen}/")), "{seen} is none of {own}");
     }
-    // One client, one task: from inside and from outside.
+    // Session affinity: one client always reaches one task, from inside and outside.
     let stays = |ask: &(dyn Fn() -> Result<String, String> + Sync)| {
         (0..20).map(|_| ask()).collect::<Result<BTreeSet<String>, String>>().map(|answers| answers.len())
     };
@@ -490,7 +491,7 @@ services:
         assert_eq!(asked, Ok(1));
     }
     assert_eq!(stays(&|| get((one, 8082), "/").map_err(|error| error.to_string())), Ok(1));
-    // A host name that is made for each task leads to that one, from every host.
+    // A per-task host name resolves to that task from every host.
     for client in &clients {
         for name in ["many-1", "many-4"] {
             let ask = || get((ask_name(name)?[0], 8080), "/").map_err(|error| error.to_string());
@@ -498,7 +499,7 @@ services:
         }
     }
 
-    // A task that goes is replaced without the port being lost.
+    // The port is kept while a task is replaced.
     cluster.stack_ok(&["scale", "who/proxied=0"]);
     cluster.wait("a refusal", || match proxied(SocketAddr::from((two, 9000))) {
         Err(error) if error.contains("refused") => Ok(()),
@@ -509,7 +510,7 @@ services:
     cluster.down();
 }
 
-/// A command in the network namespace of a host.
+/// Runs a command in a host's network namespace.
 pub fn on_host(cluster: &NamespacedCluster, host: &str, command: &[&str]) -> Result<String, String> {
     let daemon = cluster.host(host).pid.ok_or("the daemon runs")?.to_string();
     let output = Command::new("nsenter")
@@ -521,7 +522,7 @@ pub fn on_host(cluster: &NamespacedCluster, host: &str, command: &[&str]) -> Res
 }
 
 #[test]
-fn a_task_that_dies_takes_its_own_connections_with_it_and_no_more() {
+fn dying_task_only_breaks_its_own_connections() {
     let cluster = cluster(3, 3, &[]);
     let path = cluster.file("net.yml", &file(3, "one", "stop-first"));
     cluster.stack_ok(&["deploy", &path]);
@@ -553,7 +554,7 @@ fn a_task_that_dies_takes_its_own_connections_with_it_and_no_more() {
         let victim = i32::try_from(web[0]["pid"].as_i64().expect("a pid")).expect("a pid");
         let killed = Instant::now();
         nix::sys::signal::kill(nix::unistd::Pid::from_raw(victim), nix::sys::signal::Signal::SIGKILL).expect("killed");
-        // It is noticed, and everybody knows that it serves no more, or that it serves again.
+        // Wait until the failure is detected and all hosts know that the task is down, or up again.
         cluster.wait("the restart", || {
             let same = cluster.tasks("net/web").into_iter().find(|task| task["id"] == web[0]["id"]);
             let same = same.ok_or("it is gone")?;
@@ -567,7 +568,7 @@ fn a_task_that_dies_takes_its_own_connections_with_it_and_no_more() {
     let failed = failed.into_inner().expect("no panic");
     let stray: Vec<_> = failed.iter().filter(|(at, _)| *at < killed || *at > settled).collect();
     assert!(stray.is_empty(), "failed while nothing was wrong: {stray:#?}");
-    // Those that it had, and those that came before its host took it out: none of them hung.
+    // Neither its open connections nor those made before its host removed it may hang.
     let hung: Vec<_> = failed.iter().filter(|(_, error)| error.contains("timed out")).collect();
     assert!(hung.is_empty(), "{hung:#?}");
     assert!(failed.len() * 5 < asked.into_inner(), "{} requests failed: {failed:#?}", failed.len());
@@ -575,7 +576,7 @@ fn a_task_that_dies_takes_its_own_connections_with_it_and_no_more() {
 }
 
 #[test]
-fn what_somebody_takes_away_on_a_host_is_put_back() {
+fn externally_removed_network_state_is_restored() {
     let cluster = cluster(2, 1, &[]);
     let path = cluster.file("net.yml", &file(2, "one", "stop-first"));
     cluster.stack_ok(&["deploy", &path]);
@@ -585,7 +586,7 @@ fn what_somebody_takes_away_on_a_host_is_put_back() {
         for client in &clients {
             cluster.wait(what, || {
                 within_thread(client, || {
-                    // Each of both tasks, wherever it is, and by the published port of each host.
+                    // Reach both tasks, on whichever host, including through each host's published port.
                     let mut seen = BTreeSet::new();
                     let address = ask_name("web")?[0];
                     for _ in 0..40 {
@@ -621,7 +622,7 @@ fn what_somebody_takes_away_on_a_host_is_put_back() {
     cluster.down();
 }
 
-/// A command of this machine in the network namespace of a task's container.
+/// Runs a local command in the network namespace of a task's container.
 fn inside_network(task: &Value, command: &[&str]) {
     let pid = task["pid"].as_i64().expect("it runs").to_string();
     let status =
@@ -629,7 +630,7 @@ fn inside_network(task: &Value, command: &[&str]) {
     assert!(status.success(), "{command:?}");
 }
 
-/// Answers each datagram with a text, from inside a task, until the task's network is gone.
+/// Replies to each UDP packet with `text` from inside a task, until the task's network is gone.
 fn answer_datagrams(task: &Value, text: &'static str) {
     let socket = within_thread(task, || UdpSocket::bind("0.0.0.0:9000")).expect("a port of the task's own");
     std::thread::spawn(move || {
@@ -643,7 +644,7 @@ fn answer_datagrams(task: &Value, text: &'static str) {
 }
 
 #[test]
-fn a_client_that_keeps_its_udp_socket_is_answered_by_the_task_that_serves_now() {
+fn long_lived_udp_client_reaches_the_current_task() {
     let cluster = cluster(2, 1, &[]);
     let file = |version: &str| {
         let text = format!(
@@ -670,7 +671,8 @@ services:
             socket
         })
         .collect();
-    // They send all the time, as syslog and telephones do: also before the port is published, and while nobody serves.
+    // They send continuously, like syslog or VoIP clients, even before the port is published and while no task is
+    // serving.
     let answers = |text: &str| {
         for socket in &sockets {
             cluster.wait("an answer", || {

@@ -1,4 +1,4 @@
-//! The loss of controllers for good: recovery on a survivor, backups of the cluster, and hosts that join again.
+//! Permanent loss of controllers: recovery on a survivor, cluster backups, and rejoining hosts.
 
 use std::collections::BTreeSet;
 
@@ -30,7 +30,7 @@ fn on_soon(cluster: &NamespacedCluster, host: &str, arguments: &[&str]) -> Strin
 }
 
 #[test]
-fn a_survivor_of_three_controllers_goes_on_and_the_others_return_as_new_ones() {
+fn surviving_controller_recovers_and_the_others_rejoin_as_new() {
     let cluster = cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
@@ -53,7 +53,7 @@ fn a_survivor_of_three_controllers_goes_on_and_the_others_return_as_new_ones() {
         serde_json::from_str(&on_soon(&cluster, "node3", &["ps", "--format", "json"])).expect("JSON");
     assert!(processes(&after).is_superset(&processes(&survivor(&before))), "{after:#?}");
 
-    // The dead ones are a majority of the former group, and are refused.
+    // The dead controllers are a quorum of the previous group, but are rejected.
     for host in ["node1", "node2"] {
         cluster.dev(&["restart", host]);
     }
@@ -75,7 +75,7 @@ fn a_survivor_of_three_controllers_goes_on_and_the_others_return_as_new_ones() {
             view["controllers"].as_array().map_or(0, |all| all.iter().filter(|one| one["voter"] == true).count());
         if votes == 3 { Ok(()) } else { Err(view.to_string()) }
     });
-    // The context of the operator knows all of them again.
+    // The operator's context knows all of them again.
     cluster.wait_ready("shop/web", 3);
     let node: Value = serde_json::from_str(&cluster.stack_ok(&["inspect", "node3"])).expect("JSON");
     assert_eq!(node["labels"]["after"], "yes");
@@ -83,7 +83,7 @@ fn a_survivor_of_three_controllers_goes_on_and_the_others_return_as_new_ones() {
 }
 
 #[test]
-fn a_backup_brings_a_cluster_back_on_another_host_and_the_containers_go_on() {
+fn backup_restores_a_cluster_on_another_host_without_stopping_containers() {
     let cluster = cluster(3, 1, &[]);
     let file = cluster.file("shop.yml", &web(2, "one"));
     cluster.stack_ok(&["node", "label", "node2", "kept=yes"]);
@@ -98,7 +98,7 @@ fn a_backup_brings_a_cluster_back_on_another_host_and_the_containers_go_on() {
     let content = std::fs::read(&backup).expect("a backup");
     assert!(content.starts_with(b"age-encryption.org/v1") && !content.windows(11).any(|part| part == b"open-sesame"));
 
-    // The only controller is lost for good. Another host goes on with the backup, at another address.
+    // The only controller is lost permanently. Another host restores the backup at a different address.
     let here =
         |tasks: &[Value]| -> Vec<Value> { tasks.iter().filter(|task| task["node"] == "node2").cloned().collect() };
     let before = processes(&here(&cluster.tasks("shop/web")));
@@ -106,12 +106,12 @@ fn a_backup_brings_a_cluster_back_on_another_host_and_the_containers_go_on() {
     on_ok(&cluster, "node3", &["cluster", "leave", "--force"]);
     let wrong = cluster.file("wrong", "incorrect");
     let refused = on(&cluster, "node3", &["cluster", "restore", &backup, "--passphrase-file", &wrong]);
-    assert!(text(&refused).contains("another key or passphrase"), "{}", text(&refused));
+    assert!(text(&refused).contains("a different key or passphrase"), "{}", text(&refused));
     on_ok(&cluster, "node3", &["cluster", "restore", &backup, "--passphrase-file", &passphrase]);
     let token = on_ok(&cluster, "node3", &["cluster", "token", "worker", "--quiet"]);
     let file = cluster.file("token", &token);
     on_ok(&cluster, "node2", &["cluster", "join", "--token-file", &file, &address(&cluster, "node3")]);
-    // The host that goes on has taken the place of its former membership.
+    // The restoring host has replaced its previous membership.
     assert!(!on_ok(&cluster, "node3", &["node", "ls"]).contains("node3-2"));
     on_ok(&cluster, "node3", &["node", "rm", "--force", "node1"]);
 
@@ -136,7 +136,7 @@ fn a_backup_brings_a_cluster_back_on_another_host_and_the_containers_go_on() {
 }
 
 #[test]
-fn a_backup_alone_brings_twenty_stacks_to_new_hosts() {
+fn backup_alone_restores_twenty_stacks_on_new_hosts() {
     let cluster = cluster(3, 3, &[]);
     let names: Vec<String> = (1..=20).map(|number| format!("app{number}")).collect();
     let service = "{image: 'busybox:test', command: sleep 100000, secrets: [key]}";
@@ -154,11 +154,11 @@ fn a_backup_alone_brings_twenty_stacks_to_new_hosts() {
     }
     on_ok(&cluster, "node2", &["cluster", "restore", "backup.age", "--passphrase-file", &passphrase]);
     let token = cluster.file("token", &on_ok(&cluster, "node2", &["cluster", "token", "controller", "--quiet"]));
-    // The rebuilt host has taken the place of its former self.
+    // The rebuilt host has replaced its previous node.
     for node in lost.as_array().expect("nodes").iter().filter(|node| node["name"] != "node2") {
         on_ok(&cluster, "node2", &["node", "rm", "--force", node["id"].as_str().expect("an id")]);
     }
-    // Images are in no backup, and no registry has this one.
+    // The backup contains no images, and no registry has this one.
     let image = stack_testkit::root::busybox_tar_file(cluster.scratch());
     on_soon(&cluster, "node2", &["image", "import", image.to_str().expect("UTF-8"), "busybox:test"]);
     for host in ["node1", "node3"] {

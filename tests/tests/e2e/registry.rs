@@ -6,7 +6,7 @@ use serde_json::Value;
 use stack_testkit::namespaced::{NamespacedCluster, Shape, text};
 use stack_testkit::root::busybox_tar_file;
 
-/// A cluster whose hosts offer the registry on port 5000.
+/// A cluster whose hosts serve the registry on port 5000.
 fn with_registry(nodes: u8) -> NamespacedCluster {
     let flags = vec!["--set".to_owned(), "registry_listen=\"0.0.0.0:5000\"".to_owned()];
     NamespacedCluster::up(&Shape { nodes, controllers: 1, flags })
@@ -35,7 +35,7 @@ services:
     )
 }
 
-/// The names that `stack image ls` knows, with their digests.
+/// The digest that `stack image ls` shows for a name.
 fn digest_of(cluster: &NamespacedCluster, name: &str) -> String {
     let images = cluster.json(&["image", "ls"]);
     let images = images.as_array().cloned().unwrap_or_default();
@@ -50,7 +50,7 @@ fn clients_push_to_one_host_and_every_host_runs_the_image() {
     stack_testenv::require(&["docker", "skopeo"]);
     let cluster = with_registry(3);
     let tar = busybox_tar_file(cluster.scratch());
-    // An image as an archive, from a host's engine.
+    // An image archive from a host's engine.
     cluster.stack_ok(&["image", "import", tar.to_str().expect("UTF-8"), "source:1", "--node", "node1"]);
     let socket = cluster.host("node1").docker_host;
     let archive = cluster.scratch().join("source.tar").display().to_string();
@@ -70,7 +70,7 @@ fn clients_push_to_one_host_and_every_host_runs_the_image() {
     let certificates = authority.display().to_string();
     let at = |host: &str, path: &str| format!("docker://{}:5000/{path}", cluster.host(host).address);
 
-    // Pushed to node2 with the certificate of the cluster's authority, read from node3.
+    // Push to node2 with the cluster's CA certificate, and read from node3.
     let from = format!("docker-archive:{archive}");
     let push = |credentials: &str, target: &str| {
         run("skopeo", &["copy", "--dest-cert-dir", &certificates, "--dest-creds", credentials, &from, target])
@@ -80,7 +80,7 @@ fn clients_push_to_one_host_and_every_host_runs_the_image() {
         let output = push(&token, &target);
         if output.status.success() { Ok(()) } else { Err(text(&output)) }
     });
-    // Newer versions of skopeo have other words for status 401.
+    // Newer versions of skopeo word status 401 differently.
     let unauthorized = ["unauthorized", "authentication required"];
     for (credentials, reasons) in [(&reader, &["denied"][..]), (&"ci:wrong".to_owned(), &unauthorized)] {
         let output = push(credentials, &at("node2", "team/other:1"));
@@ -99,13 +99,13 @@ fn clients_push_to_one_host_and_every_host_runs_the_image() {
     cluster.stack_ok(&["deploy", &file]);
     cluster.wait_ready("shop/app", 3);
 
-    // The same image by the name that it was pushed under.
+    // The same image, by the name it was pushed under.
     let address = cluster.host("node1").address;
     let file = cluster.file("full.yml", &service("full", &format!("{address}:5000/team/app:1"), ""));
     cluster.stack_ok(&["deploy", &file]);
     cluster.wait_ready("full/app", 1);
 
-    // In use, then not.
+    // Removal fails while it is in use, and then succeeds.
     let output = cluster.stack(&["image", "rm", "team/app:1"]);
     assert!(!output.status.success() && text(&output).contains("in use by `"), "{}", text(&output));
     cluster.stack_ok(&["rm", "shop"]);
@@ -130,7 +130,7 @@ fn clients_push_to_one_host_and_every_host_runs_the_image() {
 }
 
 #[test]
-fn an_image_of_this_machine_is_pushed_once_and_repaired_where_it_is_damaged() {
+fn local_image_is_pushed_once_and_repaired_if_corrupt() {
     let cluster = with_registry(3);
     let tar = busybox_tar_file(cluster.scratch());
     cluster.stack_ok(&["image", "import", tar.to_str().expect("UTF-8"), "source:1", "--node", "node3"]);
@@ -142,7 +142,7 @@ fn an_image_of_this_machine_is_pushed_once_and_repaired_where_it_is_damaged() {
         assert!(output.status.success(), "{}", text(&output));
         text(&output)
     };
-    // The cluster has its layer already.
+    // The cluster already has its layer.
     run_ok("docker", &["--host", &socket, "tag", "source:1", "team/pushed:2"]);
     assert!(push("team/pushed:2").contains("0 B sent"), "nothing is sent twice");
 
@@ -152,7 +152,7 @@ fn an_image_of_this_machine_is_pushed_once_and_repaired_where_it_is_damaged() {
     let steps = cluster.json(&["image", "history", "team/pushed:2"]);
     assert_eq!(steps.as_array().map(Vec::len), Some(1), "{steps:#}");
 
-    // A damaged layer of node2 comes again from another host.
+    // A corrupt layer on node2 is fetched again from another host.
     let layer = stack_testkit::registry::digest(&stack_testkit::root::busybox_tar()).replace("sha256:", "");
     let blob = cluster.host_directory("node2").join("state/images/blobs/sha256").join(layer);
     let whole = std::fs::read(&blob).expect("the layer is there");
@@ -169,7 +169,7 @@ fn an_image_of_this_machine_is_pushed_once_and_repaired_where_it_is_damaged() {
     cluster.down();
 }
 
-/// The manifest of an image's signature as `cosign sign --key` version 2 stores it, with its parts.
+/// An image's signature manifest and its blobs, as `cosign sign --key` version 2 stores them.
 fn signature(cluster: &NamespacedCluster, key: &str, image: &str) -> (Vec<Vec<u8>>, String) {
     let payload = serde_json::json!({
         "critical": {
@@ -220,9 +220,9 @@ fn a_service_runs_only_with_a_signature_by_a_key_of_the_cluster() {
         let output = cluster.stack(&["deploy", &file]);
         let printed = text(&output);
         assert!(output.status.code() == Some(1) && printed.contains(reason), "{printed}");
-        assert!(printed.contains("needs a signature by release"), "{printed}");
+        assert!(printed.contains("requires a signature by release"), "{printed}");
     };
-    refused("nobody signed it");
+    refused("it is unsigned");
 
     let token = format!("ci:{}", cluster.stack_ok(&["image", "token", "create", "ci"]).trim());
     let authority = cluster.file("ca.crt", &cluster.stack_ok(&["image", "token", "certificate"]));

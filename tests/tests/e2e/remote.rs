@@ -34,7 +34,7 @@ impl Lab {
         let made =
             stack_testenv::command("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key).status();
         assert!(made.expect("ssh-keygen runs").success());
-        // The user's own settings for ssh, as a file of the test's own.
+        // A test-specific stand-in for the user's ssh config.
         let settings = format!(
             "IdentityFile {}\nIdentitiesOnly yes\nStrictHostKeyChecking no\nUserKnownHostsFile /dev/null\nLogLevel ERROR\nConnectTimeout 10\n",
             key.display()
@@ -60,7 +60,7 @@ impl Lab {
         format!("{}-{number}", self.name)
     }
 
-    /// Starts one, at 198.18.0.`number`.
+    /// Starts a host at 198.18.0.`number`.
     fn start_host(&mut self, number: usize) {
         let (lab, host) = (self.name.clone(), self.group(number));
         run("ip", &format!("netns add {host}"));
@@ -128,7 +128,7 @@ impl Lab {
 impl Drop for Lab {
     fn drop(&mut self) {
         for host in &mut self.hosts {
-            // With its first process a host loses all others.
+            // Killing a host's init process kills all its other processes.
             let _ = host.kill();
             let _ = host.wait();
         }
@@ -167,5 +167,5 @@ fn hosts_with_sshd_become_a_cluster_with_one_command_each() {
     assert!(text(&again).contains("is in a cluster") || text(&again).contains("already"), "{}", text(&again));
     let absent = lab.stack("node add ssh://root@198.18.0.99");
     assert_eq!(absent.status.code(), Some(1));
-    assert!(text(&absent).contains("ssh does not reach it"), "{}", text(&absent));
+    assert!(text(&absent).contains("ssh cannot connect to it"), "{}", text(&absent));
 }

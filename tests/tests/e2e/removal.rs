@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{cluster, web};
 
-/// What could be left on the machine, as texts that can be compared. Everything of other clusters is not ours to judge.
+/// Possible leftovers on the machine, as comparable strings. Those of other clusters are ignored.
 fn traces(name: &str, directory: &str) -> BTreeSet<String> {
     let mut traces = BTreeSet::new();
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
@@ -12,9 +12,9 @@ fn traces(name: &str, directory: &str) -> BTreeSet<String> {
     for entry in std::fs::read_dir("/proc").expect("processes").filter_map(Result::ok) {
         let path = entry.path();
         let Ok(cgroup) = std::fs::read_to_string(path.join("cgroup")) else { continue };
-        // One that is gone by now is no trace.
+        // Skip processes that have exited.
         let Ok(state) = std::fs::read_to_string(path.join("stat")) else { continue };
-        // What has ended and was not yet taken note of by its parent runs no more.
+        // Zombies are no longer running.
         let ended = state.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['Z', 'X']));
         if cgroup.contains(&format!("/stack-dev/{name}/")) && !ended {
             let command = std::fs::read_to_string(path.join("cmdline")).unwrap_or_default();
@@ -38,7 +38,7 @@ fn lines_of(program: &str, arguments: &[&str]) -> BTreeSet<String> {
     String::from_utf8_lossy(&output.stdout).lines().map(|line| format!("{program}: {line}")).collect()
 }
 
-/// The links of this cluster in the machine's own network, which may have others that come and go.
+/// This cluster's interfaces in the machine's network namespace, where unrelated ones may appear and disappear.
 fn links(record: &serde_json::Value) -> BTreeSet<String> {
     let hosts = record["hosts"].as_array().expect("hosts").iter().map(|host| &host["link"]);
     let names = hosts.chain([&record["bridge"]]).map(|name| name.as_str().expect("a name").to_owned());
@@ -63,7 +63,7 @@ fn nothing_is_left_of_a_cluster() {
     assert_eq!(links(&record), BTreeSet::new());
     assert_eq!(lines_of("nft", &["list", "tables"]), tables_before);
     assert!(!std::path::Path::new(&directory).join("dev").exists());
-    // Again is no failure.
+    // Running it again is not an error.
     cluster.down();
 }
 
@@ -77,7 +77,7 @@ fn each_host_has_the_cpu_weight_of_a_process() {
         v1.or_else(v2).unwrap_or_else(|| stack_testenv::skip("this machine has no CPU controller"))
     };
     assert_eq!(weight(&format!("stack-dev/{}", cluster.name())), 2);
-    // Clusters of other tests add to it.
+    // Other tests' clusters add to the weight.
     assert!(weight("stack-dev") >= 2);
     cluster.down();
 }

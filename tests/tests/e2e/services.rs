@@ -22,12 +22,12 @@ fn parent(pid: Pid) -> Pid {
 }
 
 #[test]
-fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
+fn stack_is_spread_heals_in_place_and_gets_a_rolling_update() {
     let cluster = cluster(3, 3, &[]);
     let file = cluster.file("shop.yml", &web(3, "one"));
     cluster.stack_ok(&["deploy", &file]);
 
-    // Everything runs, spread over the hosts, and answers on each of them.
+    // All tasks run, are spread over the hosts, and respond on each of them.
     let tasks = cluster.wait_ready("shop/web", 3);
     let nodes: BTreeSet<&str> = tasks.iter().filter_map(|task| task["node"].as_str()).collect();
     assert_eq!(nodes.len(), 3, "{tasks:#?}");
@@ -38,7 +38,7 @@ fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
         assert_eq!(answer.trim(), format!("one {}", host.name));
     }
 
-    // The container's process dies: again on the same host, and counted. Its shim dies: the same.
+    // If the container's process or its shim dies, the task restarts on the same host and the restart is counted.
     let first = &tasks[0];
     for (victim, restarts) in [(pid(first), 1), (Pid::from_raw(0), 2)] {
         let victim = if victim.as_raw() == 0 {
@@ -62,7 +62,7 @@ fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
         });
     }
 
-    // The local socket of a controller serves the same as the network.
+    // A controller's local socket serves the same API as the network.
     let socket = cluster.host("node2").stackd_socket.display().to_string();
     for arguments in [&["node", "label", "node1", "by=socket"][..], &["deploy", &file], &["inspect", "node1"]] {
         let mut all = vec!["--socket", socket.as_str()];
@@ -70,7 +70,7 @@ fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
         cluster.stack_ok(&all);
     }
 
-    // The same file: no change at all.
+    // Deploying the same file changes nothing.
     let before = inspect(&cluster);
     let ids = |tasks: Vec<Value>| -> BTreeSet<String> { tasks.iter().map(|task| task["id"].to_string()).collect() };
     let tasks_before = ids(cluster.tasks("shop/web"));
@@ -80,7 +80,7 @@ fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
     assert_eq!(inspect(&cluster)["stack"]["revision"], before["stack"]["revision"]);
     assert_eq!(ids(cluster.tasks("shop/web")), tasks_before);
 
-    // A broken file: a diagnostic with its place, and nothing changed.
+    // A broken file gives a diagnostic with its position and changes nothing.
     let broken = cluster.file("broken.yml", &web(3, "two").replace("  worker:\n    image:", "  worker:\n    imag:"));
     let output = cluster.stack(&["deploy", &broken]);
     assert_eq!(output.status.code(), Some(3), "{}", text(&output));
@@ -88,7 +88,7 @@ fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
     assert!(story.contains("imag") && story.contains("image") && story.contains("broken.yml"), "{story}");
     assert_eq!(inspect(&cluster)["stack"]["revision"], before["stack"]["revision"]);
 
-    // A changed file: one after the other, never two away at once.
+    // A changed file replaces tasks one at a time, never two at once.
     let changed = cluster.file("changed.yml", &web(3, "two"));
     let plan = cluster.json(&["plan", &changed]);
     assert_eq!(plan["changed"], true);
@@ -115,7 +115,7 @@ fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
         assert_eq!(answer.trim(), format!("two {}", host.name));
     }
 
-    // Logs of all hosts, merged; scaled up and down; removed.
+    // Merged logs from all hosts, scaling up and down, and removal.
     let logs = cluster.stack_ok(&["logs", "shop/web"]);
     for host in &hosts {
         assert!(logs.contains(&format!("@{} | serving", host.name)), "{logs}");
@@ -130,7 +130,7 @@ fn a_stack_is_spread_heals_in_place_and_is_replaced_in_turn() {
     cluster.down();
 }
 
-/// The id of the deploy's request is in what every host's agent did for it.
+/// The deploy's request id appears in every agent's log entries for it.
 fn the_deploy_can_be_followed(cluster: &stack_testkit::namespaced::NamespacedCluster, tasks: &[Value]) {
     let logs = cluster.logs();
     let deploy = logs

@@ -1,4 +1,4 @@
-//! Images between hosts: one download for all, lost hosts, wrong content.
+//! Image sharing between hosts: a single download, lost hosts and corrupt content.
 
 use serde_json::json;
 use stack_testkit::namespaced::{NamespacedCluster, Shape};
@@ -9,7 +9,7 @@ use crate::commands::{on_ok, wipe};
 use crate::forwarder::Forwarder;
 use crate::troubles::gateway;
 
-/// The layers of an image of about `megabytes`: busybox, and seven with a file that does not repeat itself.
+/// The layers of an image of about `megabytes`: busybox, plus seven with an incompressible file.
 fn layers(megabytes: usize) -> Vec<Vec<u8>> {
     let file = |number: usize| {
         let mut archive = tar::Builder::new(Vec::new());
@@ -48,7 +48,7 @@ impl Scene {
         self.layers.iter().map(|layer| layer.len() as u64).sum()
     }
 
-    /// One task on each host that matches.
+    /// Deploys one task on each matching host.
     fn deploy(&self, name: &str, constraint: &str) {
         let text = format!(
             r#"name: {name}
@@ -70,7 +70,7 @@ services:
 }
 
 #[test]
-fn an_image_leaves_its_registry_once_for_eight_hosts() {
+fn image_is_downloaded_once_for_eight_hosts() {
     let scene = Scene::new(8, 21, None);
     scene.deploy("all", "node.hostname != none");
     scene.cluster.wait_ready("all/app", 8);
@@ -80,7 +80,7 @@ fn an_image_leaves_its_registry_once_for_eight_hosts() {
 }
 
 #[test]
-fn a_host_that_is_lost_while_it_sends_an_image_costs_time_alone() {
+fn losing_a_host_during_a_transfer_only_costs_time() {
     let scene = Scene::new(4, 21, Some(1024 * 1024));
     scene.deploy("all", "node.hostname != none");
     let size = scene.bytes();
@@ -90,19 +90,19 @@ fn a_host_that_is_lost_while_it_sends_an_image_costs_time_alone() {
     });
     scene.cluster.dev(&["kill", "node2"]);
     scene.cluster.wait_ready("all/app", 3);
-    // What the lost host had received for the others is fetched again at most.
+    // At most the data that the lost host had fetched for the others is downloaded again.
     let sent = scene.forwarder.sent_bytes();
     assert!(sent <= size * 2, "{sent} bytes for an image of {size}");
     scene.cluster.down();
 }
 
 #[test]
-fn a_host_that_sends_wrong_content_is_passed_over_and_named() {
+fn host_that_sends_corrupt_content_is_skipped_and_reported() {
     let scene = Scene::new(3, 7, None);
     scene.deploy("first", "node.hostname == node2");
     scene.cluster.wait_ready("first/app", 1);
     let before = scene.forwarder.sent_bytes();
-    // The layer on the disk of node2 is damaged: as long as before, and another content.
+    // Corrupt the layer on node2's disk, keeping its length.
     let hex = stack_testkit::registry::digest(&scene.layers[3]).replace("sha256:", "");
     let blob = scene.cluster.host_directory("node2").join("state/images/blobs/sha256").join(hex);
     let mut content = std::fs::read(&blob).expect("the layer is there");
@@ -113,11 +113,11 @@ fn a_host_that_sends_wrong_content_is_passed_over_and_named() {
     let sent = scene.forwarder.sent_bytes() - before;
     assert!(sent < scene.bytes() / 2, "{sent} bytes for one layer of an image of {}", scene.bytes());
     let logs = scene.cluster.logs();
-    assert!(logs.contains("a host sent wrong content of an image"), "{logs}");
+    assert!(logs.contains("a host sent corrupt image content"), "{logs}");
     scene.cluster.down();
 }
 
-/// A stack of one task on a host.
+/// A stack with one task on a given host.
 fn on_host(name: &str, host: &str) -> String {
     format!(
         r#"name: {name}

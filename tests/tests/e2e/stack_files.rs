@@ -1,4 +1,4 @@
-//! Real stack files with the files beside them, on three hosts.
+//! Real-world stack files and their companion files, on three hosts.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -8,10 +8,10 @@ use serde_json::json;
 use stack_testkit::namespaced::{NamespacedCluster, Shape, text};
 use stack_testkit::root::busybox_tar;
 
-/// Variables that the files ask for.
+/// Variables that the files require.
 const VARIABLES: [(&str, &str); 4] =
     [("GRAFANA_PASSWORD", "x"), ("DOMAIN", "example.com"), ("BASE_URL", "https://x"), ("RELEASE", "7")];
-/// What lies beside the files, and a text of each that its container says.
+/// The companion files, each with a string that its container prints.
 const BESIDE: [(&str, &str); 9] = [
     ("db_password.txt", "the word of the database\n"),
     ("nginx.conf", "# of the balancer\n"),
@@ -23,7 +23,7 @@ const BESIDE: [(&str, &str); 9] = [
     (".env.production", "REDIS_HOST=redis\n"),
     ("mailserver.env", "ENABLE_CLAMAV=0\n"),
 ];
-/// What the files expect of their hosts, and the test puts below its own directory.
+/// Host paths that the files expect, which the test relocates under its own directory.
 const OF_HOSTS: [&str; 8] = [
     "/var/run/docker.sock:",
     "/var/lib/docker/volumes:",
@@ -35,21 +35,21 @@ const OF_HOSTS: [&str; 8] = [
     "/srv/",
 ];
 
-/// A directory that all hosts have.
+/// A directory shared by all hosts.
 const SHARED: &str = "{type: none, o: bind, device: /srv/}";
 
-/// Stands in for every program: says what it was given, and stays.
+/// A stand-in for every program. It prints its inputs and keeps running.
 const SERVER: &str = "#!/bin/busybox sh
 cat /run/secrets/* /etc/nginx/nginx.conf /etc/caddy/Caddyfile /config/homeserver.yaml /app/config.json 2>/dev/null
 trap 'exit 0' TERM INT
 sleep 1000000 &
 wait
 ";
-/// Stands in for what health checks ask, the shell among it.
+/// A stand-in for health check commands, including the shell.
 const PROBE: &str = "#!/bin/busybox true
 ";
 
-/// An archive as `docker save` writes it: one image by many names.
+/// A `docker save` archive of one image with many names.
 fn archive(directory: &Path, names: &BTreeSet<String>) -> String {
     let mut layer = tar::Archive::new(std::io::Cursor::new(busybox_tar()));
     let mut with_programs = tar::Builder::new(Vec::new());
@@ -98,14 +98,14 @@ fn archive(directory: &Path, names: &BTreeSet<String>) -> String {
     path.display().to_string()
 }
 
-/// Puts a file and what belongs to it into a directory of its own.
+/// Copies a stack file and its companions into their own directory.
 fn lay_out(cluster: &NamespacedCluster, original: &Path) -> PathBuf {
     let name = original.file_stem().expect("a name").to_string_lossy().into_owned();
     let directory = cluster.scratch().join("projects").join(&name);
     let of_host = cluster.scratch().join("host");
     let mut content = std::fs::read_to_string(original).expect("read");
-    // The images of the test have their names, and not their digests; no computer has every stick, or a server of files; and
-    // where the tests have less than all capabilities, no limit can be raised.
+    // The test images have the right names but not the right digests, test machines lack the USB devices and file
+    // servers, and limits cannot be raised without full capabilities.
     for (written, here) in [
         ("/dev/ttyUSB0:/dev/ttyUSB0", "/dev/null:/dev/ttyUSB0"),
         ("{type: nfs, o: \"addr=10.0.0.5,rw,nfsvers=4\", device: \":/export/registry\"}", SHARED),
@@ -135,7 +135,7 @@ fn lay_out(cluster: &NamespacedCluster, original: &Path) -> PathBuf {
     file
 }
 
-/// A stack is called as its directory, whatever the file says.
+/// A stack is named after its directory, regardless of the file.
 fn name_of(file: &Path) -> String {
     file.parent().and_then(Path::file_name).expect("a name").to_string_lossy().into_owned()
 }
@@ -146,7 +146,7 @@ fn stack(cluster: &NamespacedCluster, path: &Path, arguments: &[&str]) -> Output
     cluster.command(&arguments).envs(VARIABLES).output().expect("stack runs")
 }
 
-/// A vendor's description of a device, as the hosts of a GPU have it.
+/// Writes a vendor's CDI specification, as found on GPU hosts.
 fn describe_gpu(directory: &Path) {
     let gpu = json!({
         "cdiVersion": "0.6.0", "kind": "nvidia.com/gpu",
@@ -156,7 +156,7 @@ fn describe_gpu(directory: &Path) {
 }
 
 #[test]
-fn what_people_have_runs_with_what_lies_beside_it() {
+fn real_world_stack_files_run_with_their_companion_files() {
     let devices = tempfile::tempdir().expect("a directory");
     describe_gpu(devices.path());
     let flags = ["--set".to_owned(), format!("cdi_directories=[\"{}\"]", devices.path().display())];
@@ -179,7 +179,7 @@ fn what_people_have_runs_with_what_lies_beside_it() {
     let key = cluster.file("key.txt", "the key of django\n");
     cluster.stack_ok(&["secret", "create", "django_key", &key]);
 
-    // Those that publish the same port take turns.
+    // Stacks that publish the same port run one after another.
     let mut output = String::new();
     while !files.is_empty() {
         let (mut running, mut later) = (Vec::new(), Vec::new());

@@ -9,7 +9,7 @@ use stack_testkit::namespaced::{NamespacedCluster, text};
 
 use crate::cluster;
 
-/// It writes each number to the log first, and then to the rows.
+/// The service writes each number to the log first, and then to the rows.
 const FILE: &str = r#"name: shop
 services:
   db:
@@ -36,7 +36,7 @@ fn volume(cluster: &NamespacedCluster, name: &str) -> Value {
     volumes.as_array().and_then(|all| all.iter().find(|volume| volume["name"] == name)).cloned().unwrap_or_default()
 }
 
-/// Returns the host of a copy that has all writes before `time`.
+/// Returns the host of a copy that contains all writes before `time`.
 pub fn wait_for_standby(cluster: &NamespacedCluster, name: &str, time: Timestamp) -> String {
     cluster.wait("a standby copy", || {
         let standby = volume(cluster, name)["standby"].clone();
@@ -84,7 +84,7 @@ fn a_task_continues_from_its_standby_copy_and_the_old_host_keeps_its_data() {
     cluster.stack_ok(&["deploy", &cluster.file("shop.yml", FILE)]);
     let first = home(&cluster);
     let standby = wait_for_standby(&cluster, "shop_rows", now());
-    // The source has lost its hashes, and the other host must send them.
+    // The source has lost its hashes, so the other host must send them.
     cluster.dev(&["restart", &first, "--daemon"]);
     let written = wait_for_rows(&cluster, &first, 0);
     assert_eq!(wait_for_standby(&cluster, "shop_log", now()), standby);
@@ -109,7 +109,7 @@ fn a_task_continues_from_its_standby_copy_and_the_old_host_keeps_its_data() {
     assert!(rows(&cluster, &first, &wait_for_volume(&cluster, &first, "shop_rows.superseded-")) >= cut_off);
     assert_eq!(wait_for_standby(&cluster, "shop_rows", now()), first);
 
-    // A move to the host of the copy loses nothing, and the copy changes sides.
+    // A move to the standby host loses nothing, and the hosts swap roles.
     let written = wait_for_rows(&cluster, &standby, 0);
     cluster.stack_ok(&["volume", "move", "shop_rows", "--to", &first]);
     assert!(rows(&cluster, &first, "shop_rows") >= written && home(&cluster) == first);
@@ -117,7 +117,7 @@ fn a_task_continues_from_its_standby_copy_and_the_old_host_keeps_its_data() {
     assert!(cluster.stack_ok(&["volume", "prune", "--yes"]).contains("shop_log.superseded-"));
 
     let drained = text(&cluster.stack(&["node", "drain", &standby, "--wait"]));
-    assert!(drained.contains("the only standby copy of shop_rows stays there"), "{drained}");
+    assert!(drained.contains("the only standby copy of shop_rows stays on the node"), "{drained}");
 
     let without = FILE.replace(", x-stack-standby: {every: 1s}", "");
     let task = cluster.wait_ready("shop/db", 1)[0]["id"].clone();
@@ -135,7 +135,7 @@ fn an_empty_volume_does_not_overwrite_the_standby_copy_of_a_lost_one() {
     let first = home(&cluster);
     let written = wait_for_rows(&cluster, &first, 100);
     let standby = wait_for_standby(&cluster, "shop_rows", now());
-    // Commands wait for the end of a pause.
+    // Commands wait for a pause to end.
     let rounds = Timestamp(now().0 + 3000);
     while now() < rounds {
         cluster.stack_ok(&["exec", "shop/db", "true"]);

@@ -1,4 +1,5 @@
-//! Unavailable registries, full disks, used ports, missing resources: the messages of `ps` and `deploy`, and the recovery.
+//! Unavailable registries, full disks, used ports and missing resources: the messages of `ps` and `deploy`, and
+//! recovery.
 
 use std::io::Write;
 use std::net::TcpListener;
@@ -36,10 +37,10 @@ fn message(cluster: &NamespacedCluster, service: &str, wanted: &str) -> String {
 }
 
 #[test]
-fn what_cannot_run_now_says_why_and_heals() {
+fn blocked_tasks_report_why_and_recover() {
     let cluster = cluster(2, 1, &[]);
 
-    // No node has room: counted, in `ps` and in `deploy`.
+    // No node has enough resources. `ps` and `deploy` both report the count.
     let more = "    deploy:\n      resources:\n        reservations: {memory: 900G}\n";
     let file = cluster.file("room.yml", &stack_file("room", "busybox:test", more));
     let output = cluster.stack(&["deploy", &file, "--timeout", "3s"]);
@@ -48,7 +49,7 @@ fn what_cannot_run_now_says_why_and_heals() {
     assert!(String::from_utf8_lossy(&output.stderr).contains(reason), "{}", text(&output));
     message(&cluster, "room/app", reason);
 
-    // No node matches; it heals when one does.
+    // No node matches. It recovers once one does.
     let more = "    deploy:\n      placement: {constraints: [\"node.labels.disk == ssd\"]}\n";
     let file = cluster.file("match.yml", &stack_file("match", "busybox:test", more));
     cluster.stack_ok(&["deploy", &file, "--detach"]);
@@ -57,7 +58,7 @@ fn what_cannot_run_now_says_why_and_heals() {
     let task = cluster.wait_ready("match/app", 1).remove(0);
     assert_eq!(task["node"], "node2");
 
-    // A port that another process of the host has; it heals when the process lets go.
+    // Another process on the host holds the port. It recovers once the port is released.
     let listener = in_namespace_of(&cluster, "node2", || TcpListener::bind("0.0.0.0:9090").expect("free"));
     let more = "    ports: [{target: 80, published: 9090, mode: host}]\n    deploy:\n      placement: {constraints: [\"node.hostname == node2\"]}\n";
     let file = cluster.file("port.yml", &stack_file("port", "busybox:test", more));
@@ -66,7 +67,7 @@ fn what_cannot_run_now_says_why_and_heals() {
     drop(listener);
     cluster.wait_ready("port/app", 1);
 
-    // A mount whose source is missing: no node can run it, said at once.
+    // A mount's source is missing, so no node can run it. This is reported immediately.
     let missing = cluster.scratch().join("missing").display().to_string();
     let more =
         format!("    volumes: [{{type: bind, source: {missing}, target: /x, bind: {{create_host_path: false}}}}]\n");
@@ -75,7 +76,7 @@ fn what_cannot_run_now_says_why_and_heals() {
     assert_eq!(output.status.code(), Some(4), "{}", text(&output));
     assert!(String::from_utf8_lossy(&output.stderr).contains(&missing), "{}", text(&output));
 
-    // An image that nobody has.
+    // An image that does not exist.
     let file = cluster.file("image.yml", &stack_file("image", "127.0.0.1:9/no/such:1", ""));
     let output = cluster.stack(&["deploy", &file]);
     assert_eq!(output.status.code(), Some(1), "{}", text(&output));
@@ -84,7 +85,7 @@ fn what_cannot_run_now_says_why_and_heals() {
     cluster.down();
 }
 
-/// Runs something in the network namespace of a host.
+/// Runs a closure in a host's network namespace.
 fn in_namespace_of<T: Send>(cluster: &NamespacedCluster, host: &str, work: impl FnOnce() -> T + Send) -> T {
     let daemon = cluster.host(host).pid.expect("the daemon runs");
     let namespace = std::fs::File::open(format!("/proc/{daemon}/ns/net")).expect("a namespace");
@@ -102,7 +103,7 @@ fn in_namespace_of<T: Send>(cluster: &NamespacedCluster, host: &str, work: impl 
 #[test]
 fn a_registry_with_a_password_serves_every_host_by_digest() {
     let registry = stack_testkit::registry::Registry::start_with_password("teller", "open sesame").expect("a registry");
-    // The hosts reach this machine's registry through a proxy on their gateway: a plain forwarder of bytes.
+    // The hosts reach this machine's registry through a plain TCP proxy on their gateway.
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let flag = format!("gateway:{}", forwarder.port);
     let cluster = cluster(2, 1, &["--insecure-registry", &flag]);
@@ -112,7 +113,7 @@ fn a_registry_with_a_password_serves_every_host_by_digest() {
     let tar = stack_testkit::root::busybox_tar();
     registry.put_image("team/app", "1", &tar, &serde_json::json!({})).expect("the registry takes it");
 
-    // Without the password: refused, and nothing is changed.
+    // Without the password, the deploy is rejected and nothing changes.
     let more = "    deploy: {mode: global}\n";
     let file = cluster.file("app.yml", &stack_file("pulled", &reference, more));
     let output = cluster.stack(&["deploy", &file]);
@@ -125,7 +126,7 @@ fn a_registry_with_a_password_serves_every_host_by_digest() {
     login.stdin.take().expect("a pipe").write_all(b"open sesame\n").expect("written");
     assert!(login.wait().expect("ends").success());
 
-    // One host has it before anything needs it.
+    // Pre-pull the image on one host.
     cluster.stack_ok(&["image", "pull", &reference, "--node", "node1"]);
     cluster.stack_ok(&["deploy", &file]);
     let tasks = cluster.wait_ready("pulled/app", 2);
@@ -146,7 +147,8 @@ fn a_registry_with_a_password_serves_every_host_by_digest() {
     let printed = cluster.stack_ok(&["registry", "ls"]);
     assert!(printed.contains("teller") && !printed.contains("sesame"), "{printed}");
 
-    // The registry is down: a host that comes without the image waits and says so; it heals when the registry is back.
+    // While the registry is down, a new host without the image waits and reports why. It recovers when the registry is
+    // back.
     forwarder.pause(true);
     cluster.stack_ok(&["rm", "pulled"]);
     // The hosts remove the containers once the stack is gone.
@@ -164,7 +166,7 @@ fn a_registry_with_a_password_serves_every_host_by_digest() {
 }
 
 #[test]
-fn a_full_disk_is_said_and_heals_when_there_is_room() {
+fn full_disk_is_reported_and_recovers_when_space_is_freed() {
     let registry = stack_testkit::registry::Registry::start().expect("a registry");
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let flag = format!("gateway:{}", forwarder.port);
@@ -189,11 +191,11 @@ fn a_full_disk_is_said_and_heals_when_there_is_room() {
 }
 
 #[test]
-fn images_that_nothing_uses_go_when_the_disk_fills() {
+fn unused_images_are_collected_when_the_disk_fills() {
     let registry = stack_testkit::registry::Registry::start().expect("a registry");
     let forwarder = Forwarder::start(registry.address().parse().expect("an address"));
     let flag = format!("gateway:{}", forwarder.port);
-    // Above half of the disk, and what was unused for two seconds.
+    // Collect above 50 % disk usage, for images unused for two seconds.
     let flags = [
         "--insecure-registry",
         &flag,
@@ -225,7 +227,7 @@ fn images_that_nothing_uses_go_when_the_disk_fills() {
         let images = images();
         if images.contains(&reference("old")) { Err(images) } else { Ok(()) }
     });
-    // What is used stays, and what was loaded.
+    // Images in use and loaded images are kept.
     let left = images();
     assert!(left.contains(&reference("kept")), "{left:?}");
     assert!(left.iter().any(|name| name.contains("busybox")), "{left:?}");

@@ -1,4 +1,5 @@
-//! Updates during problems: a silent registry, a failing version, data on one host, a wrong number.
+//! Updates under adverse conditions: an unresponsive registry, a failing version, data on one host, and an absurd
+//! replica count.
 
 use serde_json::Value;
 use stack_testkit::namespaced::{NamespacedCluster, text};
@@ -42,7 +43,7 @@ services:
     registry.stop();
     cluster.stack_ok(&["deploy", &file(2, 1)]);
     assert_eq!(nodes(&cluster, "shop/app"), home, "the only host that has the image");
-    // One more runs on another host, which gets the image from the first.
+    // An extra replica runs on another host, which gets the image from the first.
     cluster.stack_ok(&["scale", "shop/app=2"]);
     let both = nodes(&cluster, "shop/app");
     assert!(both.len() == 2 && both[0] != both[1], "{both:?}");
@@ -50,7 +51,7 @@ services:
 }
 
 #[test]
-fn an_update_keeps_data_and_replicas_and_a_typing_error_ends_no_controller() {
+fn update_keeps_data_and_replicas_and_a_typo_crashes_no_controller() {
     let cluster = cluster(3, 3, &[]);
     let file = |version: u32, command: &str| {
         let text = format!(
@@ -77,7 +78,7 @@ volumes: {{rows: }}
     let home = nodes(&cluster, "shop/db").remove(0);
     let before: Vec<String> = cluster.tasks("shop/web").iter().map(|task| task["id"].to_string()).collect();
 
-    // A version of `web` that dies after a second: one replica alone ever has it.
+    // A version of `web` that dies after a second reaches only one replica.
     let output = cluster.stack(&["deploy", &file(2, "sleep 1")]);
     assert_eq!(output.status.code(), Some(4), "{}", text(&output));
     cluster.wait("the rollback", || {
@@ -92,13 +93,13 @@ volumes: {{rows: }}
     let rows = cluster.host_directory(&home).join("state/volumes/shop_rows/_data/starts");
     assert_eq!(std::fs::read_to_string(rows).expect("the volume"), "1\n2\n");
 
-    // A typing error is refused, with the limit, and nobody notices.
+    // A typo is rejected with the limit in the message, and has no other effect.
     let output = cluster.stack(&["scale", "shop/web=4294967295"]);
     assert!(!output.status.success());
     assert!(String::from_utf8_lossy(&output.stderr).contains("10000"), "{}", text(&output));
     assert_eq!(nodes(&cluster, "shop/web").len(), 3);
 
-    // Its host loses power: the task waits for its data, and says so, until that is given up.
+    // Its host loses power. The task waits for its data and reports that, until the data is abandoned.
     let mut volumes = cluster.json(&["volume", "ls"]);
     let size = volumes[0].as_object_mut().and_then(|volume| volume.remove("size_bytes"));
     assert!(size.is_some_and(|size| size.as_u64() > Some(0)), "{volumes}");
@@ -107,7 +108,7 @@ volumes: {{rows: }}
     ]);
     assert_eq!(volumes, expected);
     let drained = text(&cluster.stack(&["node", "drain", &home]));
-    assert!(drained.contains("shop/db stays there: its volume shop_rows is on no other host"), "{drained}");
+    assert!(drained.contains("shop/db stays on the node: no other host has its volume shop_rows"), "{drained}");
     cluster.stack_ok(&["node", "activate", &home]);
     assert_eq!(nodes(&cluster, "shop/db"), [home.as_str()]);
     let refused = cluster.stack(&["volume", "forget", "shop_rows"]);

@@ -1,4 +1,4 @@
-//! Commands besides deploys: nodes, images, contexts, followed output.
+//! Commands other than deploy: nodes, images, contexts and followed output.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -48,12 +48,12 @@ fn nodes_are_drained_activated_and_removed() {
     });
     let shown: Value = serde_json::from_str(&cluster.stack_ok(&["node", "inspect", "node2"])).expect("JSON");
     assert_eq!((&shown["name"], &shown["availability"]), (&json!("node2"), &json!("drain")), "{shown:#}");
-    // It takes tasks again, and those that are elsewhere stay there.
+    // It accepts tasks again, but existing tasks are not moved back.
     cluster.stack_ok(&["node", "activate", "node2"]);
     cluster.stack_ok(&["scale", "verbs/app=6"]);
     assert_eq!(nodes_of(&cluster, 6).len(), 3);
 
-    // One that is up is removed only by force; its tasks run elsewhere.
+    // A live node can be removed only by force. Its tasks are rescheduled.
     let refused = cluster.stack(&["node", "rm", "node3"]);
     assert_eq!(refused.status.code(), Some(1), "{}", text(&refused));
     cluster.stack_ok(&["node", "rm", "--force", "node3"]);
@@ -66,7 +66,7 @@ fn nodes_are_drained_activated_and_removed() {
     cluster.down();
 }
 
-/// An archive as `docker save` writes it, of one layer.
+/// A single-layer `docker save` archive.
 fn archive(directory: &Path) -> String {
     let place = directory.join("archive");
     std::fs::create_dir(&place).expect("made");
@@ -97,7 +97,7 @@ fn archive(directory: &Path) -> String {
 #[test]
 fn loaded_images_deploy_output_is_followed_and_other_machines_get_contexts() {
     let cluster = cluster(2, 1, &[]);
-    // On one node first, then on all; what is only loaded deploys, pinned by its digest.
+    // Load on one node first, then on all. A loaded image can be deployed, and is pinned by digest.
     let archive = archive(cluster.scratch());
     let on = |reference: &str| {
         let images = cluster.json(&["image", "ls"]);
@@ -116,7 +116,7 @@ fn loaded_images_deploy_output_is_followed_and_other_machines_get_contexts() {
     let digest = &shown["spec"]["services"]["app"]["container"]["image"]["digest"];
     assert!(digest.as_str().is_some_and(|digest| digest.starts_with("sha256:")), "{shown:#}");
 
-    // The files of another image, which is pinned and stays as the service's own does.
+    // A mounted image is pinned and retained like the service's own.
     let mounting = r#"name: mounting
 services:
   app:
@@ -140,7 +140,7 @@ services:
     cluster.stack_ok(&["deploy", &file]);
     assert_eq!(nodes_of(&cluster, 2).len(), 2);
 
-    // Followed over both hosts, for as long as somebody listens.
+    // Follow logs across both hosts until the reader stops.
     let mut follower = cluster
         .command(&["logs", "verbs", "-f", "-n", "1"])
         .stdout(Stdio::piped())
@@ -157,7 +157,7 @@ services:
     follower.kill().expect("ended");
     follower.wait().expect("ended");
 
-    // A context for another machine: with a certificate of its own, and not by a token that was replaced.
+    // A context for another machine has its own certificate. A rotated token does not work.
     let exported = cluster.stack_ok(&["context", "export", "bob"]);
     let path = cluster.file("bob.json", &exported);
     cluster.stack_ok(&["context", "import", "far", &path]);
@@ -204,7 +204,7 @@ fn a_folder_of_the_same_name_elsewhere_does_not_replace_a_stack() {
     assert!(["--name", "name:", "--prune"].iter().all(|way| told.contains(way)), "{told}");
     cluster.wait_ready("app/web", 1);
 
-    // Each of the ways out.
+    // Try each suggested remedy.
     assert!(deploy(&other, &["--name", "second"]).status.success());
     cluster.wait_ready("app/web", 1);
     assert!(deploy(&other, &["--prune"]).status.success());
@@ -214,7 +214,7 @@ fn a_folder_of_the_same_name_elsewhere_does_not_replace_a_stack() {
 }
 
 #[test]
-fn a_command_is_judged_by_what_it_asked_for_and_tells_why_a_version_failed() {
+fn command_reports_its_own_outcome_and_why_a_version_failed() {
     let cluster = cluster(1, 1, &[]);
     let file = |name: &str, web: &str, action: &str| {
         let text = format!(
@@ -242,7 +242,7 @@ services:
     }
     let scaled = cluster.stack(&["scale", "judged/other=2"]);
     assert!(scaled.status.success(), "{}", text(&scaled));
-    assert!(text(&scaled).contains("not part of this command: the update of web is paused"), "{}", text(&scaled));
+    assert!(text(&scaled).contains("unrelated to this command: the update of web is paused"), "{}", text(&scaled));
     cluster.wait_ready("judged/other", 2);
     cluster.stack_ok(&["deploy", &good]);
 
@@ -253,7 +253,7 @@ services:
     for part in ["rolled back: task 1 on node1: ", "its health check failed: the ledger is locked"] {
         assert!(text(&told).contains(part), "{part} in: {}", text(&told));
     }
-    // What was returned to is no failure of the next commands.
+    // An earlier rollback does not make later commands fail.
     cluster.wait_ready("judged/web", 1);
     cluster.stack_ok(&["scale", "judged/other=1"]);
     cluster.stack_ok(&["deploy", &good]);
@@ -262,7 +262,7 @@ services:
 }
 
 #[test]
-fn what_runs_or_failed_is_run_again_on_demand() {
+fn running_or_failed_tasks_can_be_rerun_on_demand() {
     let cluster = cluster(1, 1, &[]);
     let file = "name: again
 services:

@@ -1,4 +1,4 @@
-//! Data of volumes: where it is, and its removal.
+//! Locating and removing volume data.
 
 use std::path::PathBuf;
 
@@ -52,7 +52,7 @@ fn volumes_are_seen_and_removed_on_every_host() {
     assert!(cluster.stack_ok(&["volume", "prune", "--yes"]).is_empty(), "a stack uses it");
     assert!(data(&cluster, &home, "shop_rows").join("starts").exists());
 
-    // Without its service it stays until its removal.
+    // The volume outlives its service until it is removed.
     cluster.stack_ok(&["rm", "shop"]);
     let unconfirmed = cluster.stack(&["volume", "prune"]);
     assert!(text(&unconfirmed).contains("--yes"), "{}", text(&unconfirmed));
@@ -70,7 +70,7 @@ fn volumes_are_seen_and_removed_on_every_host() {
     cluster.down();
 }
 
-/// A task that counts in its volume as long as it runs.
+/// A task that keeps incrementing a counter in its volume.
 fn counting(cluster: &NamespacedCluster) -> String {
     let text = r#"name: shop
 services:
@@ -92,7 +92,7 @@ fn wait_for_ticks(cluster: &NamespacedCluster, ticks: &std::path::Path) {
     cluster.wait("a task that goes on", || if length() > before { Ok(()) } else { Err(before) });
 }
 
-/// Begins a backup without a reader, and waits until the task stands still.
+/// Starts a backup whose output is not read, and waits until the task is paused.
 fn stalled_backup(cluster: &NamespacedCluster, ticks: &std::path::Path) -> std::process::Child {
     let mut command = cluster.command(&["volume", "backup", "shop_rows", "-"]);
     let backup = command.stdout(std::process::Stdio::piped()).spawn().expect("stack runs");
@@ -114,7 +114,7 @@ fn a_task_runs_while_the_client_of_a_backup_is_slow() {
     cluster.stack_ok(&["deploy", &counting(&cluster)]);
     let data = data(&cluster, "node1", "shop_rows");
     wait_for_ticks(&cluster, &data.join("ticks"));
-    // More than all buffers on the way.
+    // More than all buffers along the path can hold.
     std::fs::write(data.join("large"), vec![7; 96 << 20]).expect("written");
     let mut command = cluster.command(&["volume", "backup", "shop_rows", "-"]);
     let mut backup = command.stdout(std::process::Stdio::piped()).spawn().expect("stack runs");
@@ -137,16 +137,16 @@ fn a_task_runs_while_the_client_of_a_backup_is_slow() {
 }
 
 #[test]
-fn a_paused_task_goes_on_after_every_end_of_a_backup() {
+fn paused_task_resumes_however_a_backup_ends() {
     let cluster = cluster(1, 1, &[]);
-    // There the task is paused for the whole backup.
+    // On tmpfs, the task is paused for the whole backup.
     crate::disk::give_tmpfs(&cluster, "node1", "256m");
     cluster.stack_ok(&["deploy", &counting(&cluster)]);
     cluster.wait_ready("shop/db", 1);
     let data = data(&cluster, "node1", "shop_rows");
     let ticks = data.join("ticks");
     wait_for_ticks(&cluster, &ticks);
-    // More than all buffers on the way.
+    // More than all buffers along the path can hold.
     std::fs::write(data.join("large"), vec![7; 96 << 20]).expect("written");
 
     let mut backup = stalled_backup(&cluster, &ticks);
@@ -162,7 +162,7 @@ fn a_paused_task_goes_on_after_every_end_of_a_backup() {
     backup.kill().expect("the client is killed");
     backup.wait().expect("it ended");
 
-    // One that is read to its end, and one beside a running task.
+    // A backup that is read to the end, and a live one.
     for flags in [&[][..], &["--live"]] {
         let file = cluster.scratch().join("rows.tar");
         let path = file.to_str().expect("UTF-8");
@@ -216,7 +216,7 @@ fn a_backup_brings_the_task_of_a_lost_host_back() {
     cluster.down();
 }
 
-/// The starts of each replica, written into its own volume.
+/// Each replica records its starts in its own volume.
 fn ring(replicas: u32, version: u32) -> String {
     format!(
         r#"name: shop
@@ -254,13 +254,13 @@ fn each_replica_finds_its_own_volume_again() {
         let first = format!("{slot} 1\n").repeat(if slot == 1 { 1 } else { 2 });
         assert_eq!(copies, [format!("{first}{slot} 2\n")], "{volume}");
     }
-    // A host that is removed knows that, and joins again with one command.
+    // A removed host knows that it was removed, and rejoins with one command.
     cluster.stack_ok(&["node", "drain", "node3", "--move-volumes", "--wait"]);
     cluster.wait_ready("shop/ring", 3);
     cluster.stack_ok(&["node", "rm", "--force", "node3"]);
     cluster.wait("a host without a cluster", || {
         let said = text(&crate::commands::on(&cluster, "node3", &["node", "ls"]));
-        if said.contains("this host is in no cluster") { Ok(()) } else { Err(said) }
+        if said.contains("this host is not in a cluster") { Ok(()) } else { Err(said) }
     });
     let token = cluster.stack_ok(&["cluster", "token", "worker", "--quiet"]);
     let file = cluster.file("token", &token);

@@ -1,19 +1,20 @@
-//! Compares a pinned schema with the present one, regardless of the names of Rust types.
+//! Compares a pinned schema with the current one, regardless of Rust type names.
 //!
-//! Two definitions correspond if corresponding members refer to them. Only the roots, to which nothing refers, need a search: by
-//! name, or else by structure. Each root needs a counterpart of its own, so that a similar type cannot hide a change.
+//! Two definitions correspond if corresponding members refer to them. Only the roots, which nothing refers to, must be
+//! searched for: by name, or else by structure. Each root needs its own counterpart, so that a similar type cannot hide
+//! a change.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
 use crate::schema::{Definition, Flags, Member, Schema};
 
-/// These flags may be dropped and not added. All others may be added and not dropped.
+/// These flags may be dropped but not added. All others may be added but not dropped.
 const RESTRICTIONS: [&str; 3] = ["closed", "omitted", "required"];
 
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Stored data, an earlier peer or a user's program would fail.
+    /// Changes that would break stored data, an older peer or a user's program.
     pub breaking: BTreeSet<String>,
     pub additions: BTreeSet<String>,
 }
@@ -23,7 +24,7 @@ pub fn compare(pinned: &Schema, present: &Schema) -> Changes {
     let mut unmatched = roots(pinned);
     let searches: [fn(&str, &str) -> bool; 3] = [has_same_path, has_same_name, |_, _| true];
     for is_candidate in searches {
-        // The closest matches go first, or a changed type could take the counterpart of an unchanged one.
+        // Match the closest pairs first, or a changed type could take an unchanged one's counterpart.
         unmatched.sort_by_cached_key(|root| comparison.best(root, is_candidate).map(|(distance, _)| distance));
         unmatched.retain(|root| {
             let best = comparison.best(root, is_candidate);
@@ -44,7 +45,7 @@ pub fn compare(pinned: &Schema, present: &Schema) -> Changes {
     comparison.changes
 }
 
-/// Digits only number the functions and `json!` objects of a module, and shift when one is added.
+/// Ignores digits, which only number a module's functions and `json!` objects, and shift when one is added.
 fn has_same_path(old: &str, new: &str) -> bool {
     let is_significant = |byte: &u8| !byte.is_ascii_digit();
     old.bytes().filter(is_significant).eq(new.bytes().filter(is_significant))
@@ -75,15 +76,15 @@ fn roots(schema: &Schema) -> Vec<&str> {
     labels
 }
 
-/// The numbers of breaking changes, of definitions reached, and of additions. A root that reaches more is closer, so it takes its
-/// nested definitions before a smaller root of the same shape can.
+/// The counts of breaking changes, reached definitions and additions. A root that reaches more is closer, so it claims
+/// its nested definitions before a smaller root of the same shape can.
 type Distance = (usize, Reverse<usize>, usize);
 
 struct Comparison<'a> {
     pinned: &'a Schema,
     present: &'a Schema,
     visited: BTreeSet<(&'a str, &'a str)>,
-    /// The present definitions that have a pinned counterpart.
+    /// The current definitions that have a pinned counterpart.
     matched: BTreeSet<&'a str>,
     changes: Changes,
 }

@@ -1,4 +1,4 @@
-//! Edits a small crate, and checks how each edit is judged.
+//! Edits a small crate and checks how each edit is classified.
 
 use std::fs;
 
@@ -55,7 +55,7 @@ fn changes_after(edits: &[(&str, &str)]) -> Changes {
 }
 
 #[test]
-fn renames_in_rust_alone_are_no_change() {
+fn rust_only_renames_are_not_changes() {
     let changes = changes_after(&[
         ("Task", "Replica"),
         ("Phase", "Stage"),

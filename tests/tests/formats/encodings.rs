@@ -1,5 +1,5 @@
-//! The bytes of binary and hand-written encodings, which the sources do not declare. Releases read and write exactly these: add
-//! cases, and change none.
+//! The bytes of binary and hand-written encodings, which the sources do not declare. Releases read and write exactly
+//! these, so add cases but never change one.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -36,7 +36,7 @@ fn identifiers_names_and_keys() {
     assert_eq!(round_trip::<stack_tunnel::PublicKey>(&key).as_bytes(), &[0xff; 32]);
 }
 
-/// Their JSON is that of openraft's types, so an update of that crate can change it.
+/// Their JSON comes from openraft's types, so updating that crate can change it.
 #[test]
 fn raft_records_and_snapshot_metadata() {
     for (kind, json, record) in [

@@ -81,7 +81,7 @@ fn formats_of_releases_are_kept() {
     assert!(unused.is_empty(), "remove these lines from {}:\n{unused}", exceptions_file.display());
 }
 
-/// The search by structure must not confuse similar types.
+/// Structural matching must not confuse similar types.
 #[test]
 fn renaming_every_type_changes_no_result() {
     let rename = |label: &str| format!("{}0", label.chars().rev().collect::<String>());

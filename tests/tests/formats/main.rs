@@ -1,9 +1,9 @@
-//! Pins what is stored, sent and printed, so that no change breaks the data, the peers or the programs of a release.
+//! Pins what is stored, sent and printed, so that no change breaks a release's data, peers or programs.
 //!
 //! - `golden` compares the names and shapes in the sources with `golden/current.txt` and with each release.
-//! - `samples` decodes and encodes documents that releases wrote.
-//! - `encodings` has the bytes of binary and hand-written encodings.
-//! - `detection` tests that edits of the sources are judged correctly.
+//! - `samples` decodes and re-encodes documents that releases wrote.
+//! - `encodings` holds the bytes of binary and hand-written encodings.
+//! - `detection` tests that source edits are classified correctly.
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "a test that cannot go on fails")]
 

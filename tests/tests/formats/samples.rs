@@ -1,7 +1,7 @@
-//! Decodes what the released daemons wrote, and encodes it again. Nothing may be refused, lost or changed.
+//! Decodes and re-encodes what released daemons wrote. Nothing may be rejected, lost or changed.
 //!
-//! `format-2/records.tar.xz` has files of the host of 859bf71, and the decrypted `cluster.age` as `cluster-backup.json`. Records
-//! of private types are opened by the daemon itself, in `crashes/earlier`.
+//! `format-2/records.tar.xz` contains files from the 859bf71 host, and the decrypted `cluster.age` as
+//! `cluster-backup.json`. Records with private types are opened by the daemon itself, in `crashes/earlier`.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -16,7 +16,7 @@ use stack_shim::log_record;
 const ARCHIVES: [&str; 2] = ["format-1/host.tar.xz", "format-2/records.tar.xz"];
 const SEGMENT_HEADER: usize = 24;
 
-/// The names and contents of the matching files of all releases. There is at least one.
+/// The names and contents of the matching files from all releases. At least one must match.
 fn files(matches: impl Fn(&str) -> bool) -> Vec<(String, Vec<u8>)> {
     let mut files = Vec::new();
     for archive in ARCHIVES {
@@ -35,7 +35,7 @@ fn files(matches: impl Fn(&str) -> bool) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// Only objects may have gained members.
+/// The only allowed difference is new members in objects.
 fn assert_kept(location: &str, stored: &Value, written: Option<&Value>) {
     match (stored, written) {
         (Value::Object(stored), Some(Value::Object(written))) => {

@@ -1,4 +1,4 @@
-//! The names that leave a process, and their text form in the golden files.
+//! The names that are visible outside a process, and their text form in the golden files.
 //!
 //! ```text
 //! struct model::node::Node [closed reads writes]

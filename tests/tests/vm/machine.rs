@@ -10,33 +10,33 @@ use std::time::{Duration, Instant};
 use stack_testkit::namespaced::programs;
 use stack_testkit::root::busybox_tar_file;
 
-/// The guest says something at least so often, or it hangs.
+/// A guest that is silent for this long is considered hung.
 const SILENCE: Duration = Duration::from_secs(300);
-/// All that it does, on a machine that does other things as well.
+/// Timeout for the whole run, on a busy machine.
 const DEADLINE: Duration = Duration::from_secs(1700);
 
-/// Without what software imitates slowly: a fifth level of page tables, and guards of memory.
+/// Disables features that are slow to emulate: five-level paging and memory protection extensions.
 const PROCESSOR: &str = "max,-la57,-smap,-smep,-pku";
-/// What every kernel is told. Nobody attacks it: guards against speculation would only cost time. So would another clock than
-/// the processor's, which programs read without a system call.
+/// The kernel command line for every guest. Speculation mitigations would only cost time here, as would any clock
+/// source other than the TSC, which programs read without a system call.
 const KERNEL_OPTIONS: &str =
     "console=ttyS0 panic=-1 quiet systemd.show_status=0 mitigations=off tsc=reliable clocksource=tsc";
 
-/// What a machine does.
+/// What a machine tests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// The systemd unit and cgroup v2, as briefly as possible.
     Smoke,
-    /// What a host does, from its installation to its end.
+    /// A host's lifecycle, from installation to shutdown.
     Host,
-    /// What containers do with parts of the kernel that a machine may lack.
+    /// Container features that depend on kernel options that a test machine may lack.
     Kernel,
-    /// What a kernel with SELinux keeps containers from.
+    /// SELinux confinement of containers.
     Selinux,
 }
 
 impl Purpose {
-    /// The script that runs there.
+    /// The script that runs in the guest.
     fn script(self) -> &'static str {
         match self {
             Self::Smoke => "guest-smoke",
@@ -46,17 +46,17 @@ impl Purpose {
         }
     }
 
-    /// Further words for the kernel.
+    /// Additional kernel command line options.
     fn kernel_options(self) -> &'static str {
         match self {
             Self::Smoke | Self::Host | Self::Kernel => "",
-            // Until there is a policy, nothing can be enforced.
+            // Nothing can be enforced until a policy is loaded.
             Self::Selinux => " security=selinux selinux=1 enforcing=0",
         }
     }
 }
 
-/// A virtual machine that was not started yet.
+/// A virtual machine that has not been started yet.
 pub struct Machine {
     purpose: Purpose,
     guest: PathBuf,
@@ -65,21 +65,20 @@ pub struct Machine {
 
 /// A line of the serial console.
 pub struct Line {
-    /// Since the start of the machine.
+    /// Time since the machine started.
     pub at: Duration,
-    /// Without its end.
+    /// Without the line ending.
     pub text: String,
 }
 
 /// What the guest wrote to its serial console.
 pub struct Console {
-    /// Line by line.
     pub lines: Vec<Line>,
-    /// Why no more was read, if that was not the machine's end.
+    /// Why reading stopped, if not because the machine powered off.
     pub trouble: Option<String>,
 }
 
-/// Ends qemu when the test does.
+/// Kills qemu when the test ends.
 struct Running(Child);
 
 impl Drop for Running {
@@ -95,13 +94,13 @@ fn succeed(command: &mut Command) {
     assert!(output.status.success(), "{command:?}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// An ext4 image with what is in a directory.
+/// Creates an ext4 image from a directory.
 fn make_disk(path: &Path, content: &Path, bytes: u64) {
     File::create(path).and_then(|file| file.set_len(bytes)).expect("an empty image");
     succeed(stack_testenv::command("mke2fs").args(["-q", "-t", "ext4", "-d"]).arg(content).arg(path));
 }
 
-/// Compiles a policy of SELinux. Its categories are all alike, and are put in here.
+/// Compiles an SELinux policy. Its categories are uniform, so they are generated here.
 fn compile_policy(text: &Path, directory: &Path, compiled: &Path) {
     let categories: String = (0..1024).map(|number| format!("category c{number};\n")).collect();
     let text = fs::read_to_string(text).expect("the text of the policy").replace("@CATEGORIES@\n", &categories);
@@ -112,13 +111,13 @@ fn compile_policy(text: &Path, directory: &Path, compiled: &Path) {
     succeed(&mut compiler);
 }
 
-/// Two releases as packages of Debian, `stack_1.deb` and `stack_2.deb`, of what is in `bin`.
+/// Packages the contents of `bin` as two Debian releases, `stack_1.deb` and `stack_2.deb`.
 fn make_packages(content: &Path, script: &Path) {
     let (programs, pages) = (content.join("bin"), content.join("pages"));
     succeed(Command::new(programs.join("stack")).arg("pages").arg(&pages));
     fs::write(pages.join("licences"), "of a test").expect("written");
     for version in ["1", "2"] {
-        // Another build: what follows a program does not matter to it.
+        // Simulate a different build by appending bytes, which does not affect a binary.
         for program in ["stack", "stackd", "stack-shim", "stack-tunnel"] {
             let mut file = File::options().append(true).open(programs.join(program)).expect("a program");
             std::io::Write::write_all(&mut file, version.as_bytes()).expect("written");
@@ -133,14 +132,14 @@ fn make_packages(content: &Path, script: &Path) {
 }
 
 impl Console {
-    /// When a line with this part came first.
+    /// The time of the first line that contains `part`.
     pub fn heard(&self, part: &str) -> Option<Duration> {
         self.lines.iter().find(|line| line.text.contains(part)).map(|line| line.at)
     }
 }
 
 impl Machine {
-    /// Makes a copy of the guest's disk, and a second disk with the programs and the test.
+    /// Creates a copy of the guest's disk, and a second disk with the binaries and the test.
     pub fn make(purpose: Purpose) -> Self {
         let guest = stack_testenv::tool("images/guest");
         let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/vm");
@@ -165,19 +164,19 @@ impl Machine {
         succeed(Command::new("cp").arg("-a").arg(here.join("../../../deploy")).arg(&content));
         make_disk(&directory.path().join("test"), &content, 512 << 20);
         fs::remove_dir_all(&content).expect("removed");
-        // What the guest changes on its own disk is of this run alone.
+        // Changes to the guest's disk are discarded after this run.
         let disk = directory.path().join("disk");
         succeed(Command::new("cp").arg("--sparse=always").arg(guest.join("disk")).arg(disk));
         Self { purpose, guest, directory }
     }
 
-    /// Runs the machine until it is switched off, and through every reboot before that.
+    /// Runs the machine, through any reboots, until it powers off.
     pub fn run(self) -> Console {
         let drive = |name: &str, options: &str| {
             format!("file={},format=raw,if=virtio,cache=unsafe{options}", self.directory.path().join(name).display())
         };
         let mut child = stack_testenv::command("qemu-system-x86_64")
-            // In software: the same everywhere, also where the machine is a virtual one itself.
+            // Use software emulation, which behaves the same everywhere, including inside another VM.
             .args(["-machine", "q35", "-accel", "tcg,thread=multi", "-cpu", PROCESSOR, "-smp", "2", "-m", "1024"])
             .args(["-nodefaults", "-no-user-config", "-display", "none", "-serial", "stdio", "-nic", "none"])
             .arg("-kernel")

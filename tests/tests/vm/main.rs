@@ -1,6 +1,5 @@
-//! Hosts with systemd, `deploy/install` and version 2 control groups, in emulated virtual machines that need nothing from the
-//! kernel of the test machine. The scripts `guest*` run the checks there; this file evaluates
-//! their output.
+//! Hosts with systemd, `deploy/install` and cgroup v2, in emulated VMs that need nothing from the test machine's
+//! kernel. The `guest*` scripts run the checks there, and this file evaluates their output.
 
 #![allow(clippy::expect_used, clippy::panic, clippy::unwrap_used, reason = "a test that cannot go on fails")]
 
@@ -10,9 +9,9 @@ use std::time::Duration;
 
 use machine::{Console, Machine, Purpose};
 
-/// How the guest says that it is through.
+/// The line that the guest prints when it has finished.
 const END: &str = "# all phases done";
-/// A host that goes down waits for its containers no longer than this; systemd would give them 90 s.
+/// Maximum time that a shutting-down host may wait for its containers. systemd would allow 90 s.
 const LONGEST_SHUTDOWN: Duration = Duration::from_secs(60);
 
 #[test]
@@ -45,7 +44,7 @@ fn run(purpose: Purpose) -> Console {
     };
     let failed = said("not ok");
     let ended = said(END).len() == 1;
-    // The whole console was printed as it came.
+    // The whole console output has already been printed.
     assert!(
         failed.is_empty() && ended && console.trouble.is_none(),
         "{} checks passed, these failed:\n{}\n{}",

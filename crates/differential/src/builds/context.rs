@@ -14,7 +14,7 @@ done
 chmod 755 run.sh; chmod 600 b.txt; chown 7:8 dir/c.txt
 ln -s a.txt link; ln -s dir dirlink; ln -s ../a.txt dir/up; ln -s /nowhere dir/dangling";
 
-/// Makes the context, and beside it the named context `extra` and the file `secret`.
+/// Creates the context and, next to it, the named context `extra` and the file `secret`.
 pub fn create(context: &Path) -> io::Result<()> {
     fs::create_dir_all(context)?;
     let archive = |name| {
@@ -32,6 +32,6 @@ pub fn create(context: &Path) -> io::Result<()> {
 }
 
 pub fn edit(context: &Path, command: &str) -> io::Result<()> {
-    // The status does not count: an earlier edit may have removed the file, for both daemons alike.
+    // Ignore the exit status: an earlier edit may have removed the file, which affects both daemons equally.
     Command::new("sh").arg("-c").arg(format!("umask 022; {command}")).current_dir(context).output().map(drop)
 }

@@ -14,7 +14,7 @@ use crate::compare::{Difference, Facts, compare};
 use crate::daemons::{Daemon, Daemons};
 use crate::runner::Outcome;
 
-/// Prints what a container sees of its image.
+/// Prints the image's contents as seen from a container.
 const PROBE: &str = r#"echo "id=$(id)"; echo "directory=$PWD"
 env | while read -r line; do echo "env $line"; done
 find / \( -path /proc -o -path /sys -o -path /dev -o -path /bin -o -path /.dockerenv \) -prune \
@@ -33,7 +33,7 @@ pub fn run(project: &Project, daemons: &Daemons, name: &str) -> io::Result<Outco
     outcome
 }
 
-/// Builders recognise a context by the last part of its path, so that is unique too.
+/// Builders identify a context by the last component of its path, so that must be unique too.
 fn context_directory(daemon: &Daemon, name: &str) -> PathBuf {
     daemon.directory.join(name).join(name)
 }
@@ -49,7 +49,7 @@ fn compare_rounds(project: &Project, daemons: &Daemons, name: &str) -> io::Resul
         outcome.failed_steps += usize::from(failed(&docker));
         let mut differences = compare(&step, &ours, &docker);
         if failed(&ours) || failed(&docker) {
-            // Which steps of other stages ran, and are cached from now on, is a matter of timing.
+            // After a failure, which steps of other stages ran and were cached depends on timing.
             differences.retain(|difference| difference.key == "build.succeeds");
             outcome.differences.extend(differences);
             break;
@@ -121,7 +121,7 @@ fn run_image(daemon: &Daemon, tag: &str, name: &str) -> io::Result<Run> {
     Ok(if response.is_success() { Ok(response.output()) } else { Err(response.text()) })
 }
 
-/// Different images only have to start: their output would repeat the known differences.
+/// Images that differ only have to start, since their output would repeat the known differences.
 fn compare_runs(prefix: &str, ours: &Run, docker: &Run, images_are_equal: bool) -> Vec<Difference> {
     let with_output = images_are_equal && ours.is_ok() && docker.is_ok();
     let facts = |run: &Run| {

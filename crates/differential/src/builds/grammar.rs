@@ -1,4 +1,4 @@
-//! Pure. The grammar of Dockerfiles and edits. Few names are used, so that steps meet each other's files and variables.
+//! Pure. The grammar of Dockerfiles and edits. It uses few names, so that steps touch each other's files and variables.
 
 use super::{Edit, Instruction, Project};
 use crate::random::Random;
@@ -129,7 +129,7 @@ pub fn project(random: &mut Random) -> Project {
 }
 
 impl Generator<'_> {
-    /// Makes an instruction of templates.
+    /// Creates an instruction from templates.
     fn finish(&mut self, stage: usize, keyword: &'static str, flags: &[&str], arguments: &str) -> Instruction {
         let id = self.next_id;
         self.next_id += 1;
@@ -138,7 +138,7 @@ impl Generator<'_> {
         let from = if earlier.is_empty() { "base:1".to_owned() } else { format!("s{}", self.random.pick(&earlier)) };
         let mut fill = |template: &str| {
             let text = self.random.text(&[template]).replace("@DIR@", directory).replace("@FROM@", &from);
-            // Stages run at the same time, so they do not share a cache mount that is written.
+            // Stages run concurrently, so they must not share a writable cache mount.
             text.replace("@STAGE@", &stage.to_string())
         };
         Instruction { id, keyword, flags: flags.iter().map(|flag| fill(flag)).collect(), arguments: fill(arguments) }
@@ -151,7 +151,7 @@ impl Generator<'_> {
         let flags: &[&str] = if self.random.percent(8) { &["--platform=$BUILDPLATFORM"] } else { &[] };
         // Docker cannot save an image without layers.
         let layer = if scratch { "\nCOPY .hidden /first" } else { "" };
-        // The variable keeps the cache entries of this run apart from those of others.
+        // The variable separates this run's cache entries from those of other runs.
         self.finish(stage, "FROM", flags, &format!("{base} AS s{stage}\nENV CASE=@CASE@{layer}"))
     }
 
@@ -177,7 +177,8 @@ impl Generator<'_> {
             50 => (None, "exit 3"),
             _ => (None, self.random.pick(SCRIPTS)),
         };
-        // The output shows that the step ran. As the last command, it also lets a build go on after a denied write.
+        // The output shows that the step ran. As the last command, it also lets the build continue after a denied
+        // write.
         let mark = format!("echo ran-{}", self.next_id);
         let arguments = match self.random.below(10) {
             0 => format!("[\"sh\", \"-c\", \"{script}; {mark}\"]"),
@@ -191,7 +192,7 @@ impl Generator<'_> {
         let mut flags = Vec::new();
         let link = self.random.percent(12);
         flags.extend(link.then_some("--link"));
-        // Names need the /etc/passwd of the stage.
+        // User names need the stage's /etc/passwd.
         let has_names = self.has_shell[stage] && !link;
         let owner = if has_names { "--chown=«app¦app:staff¦5¦5:6»" } else { "--chown=«5¦5:6»" };
         flags.extend(self.random.percent(25).then_some(owner));
@@ -209,7 +210,7 @@ impl Generator<'_> {
             _ => ("COPY", Some(earlier.as_str()), "/[adt][pam]* @DIR@/".to_owned()),
         };
         flags.extend(from);
-        // Only in a new directory is a linked copy the same with both image stores of Docker.
+        // Docker's two image stores agree on a linked copy only if it goes to a new directory.
         let is_linked = link && !flags.iter().any(|flag| flag.starts_with("--chmod"));
         let arguments =
             if is_linked { arguments.replace("@DIR@", &format!("/linked{}", self.next_id)) } else { arguments };

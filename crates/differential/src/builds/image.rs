@@ -1,4 +1,4 @@
-//! Pure. The facts of an image, from the archive of `docker save`.
+//! Pure. Extracts the facts about an image from a `docker save` archive.
 
 use std::collections::BTreeMap;
 use std::io::{self, Read};
@@ -33,7 +33,7 @@ impl Image {
         Ok(Self { config: serde_json::from_slice(file(manifest[0]["Config"].as_str())?)?, tree })
     }
 
-    /// Details of a file count only if `other` has it too, so that a missing file is one difference.
+    /// A file's details are included only if `other` also has the file, so that a missing file is a single difference.
     pub fn facts(&self, other: &Self) -> Facts {
         let mut facts = Facts::default();
         for field in ["config", "author", "os", "architecture"] {

@@ -1,9 +1,9 @@
-//! Pure. The options and commands of sequences. The result of none may depend on timing.
+//! Pure. The options and commands of sequences. No result may depend on timing.
 
 use super::{Action, Command, Program, Sequence};
 use crate::random::Random;
 
-/// Few, so that mounts meet each other, links, and the generated files.
+/// Only a few targets, so that mounts overlap with each other, with links, and with the generated files.
 const TARGETS: &str = "«/data¦/data/sub¦/mnt¦/mnt/sub¦/new/deep¦@RUN@¦/tmp¦/srv¦/etc»";
 
 const USER: &str = r#"User="«app¦1000¦1234¦app:staff¦5:6¦root¦0:50¦nobody¦«missing¦app:missing¦:50¦app:»»""#;
@@ -45,7 +45,7 @@ const HOST_CONFIG: &[&str] = &[
     r#"LogConfig={"Type":"«local¦json-file»","Config":{"max-size":"1m"}}"#,
 ];
 
-/// Fields of `HostConfig` that `docker update` takes too.
+/// Fields of `HostConfig` that `docker update` also accepts.
 const RESOURCES: &[&str] = &[
     "Memory=«67108864¦134217728¦«1000¦268435456»»",
     "«MemorySwap=«-1¦268435456»¦MemoryReservation=«33554432¦100663296»»",
@@ -66,7 +66,7 @@ const MOUNTS: &[&str] = &[
     r#"HostConfig.Mounts=[{"Type":"bind","Target":"@TARGET@","Source":"@HOST@/«directory¦directory¦directory¦absent»"«¦,"ReadOnly":true»}]"#,
 ];
 
-/// Only for programs that keep running: others would restart forever, or race with their check.
+/// Only for long-running programs. Others would restart forever or race with their health check.
 const FOR_SERVERS: &[&str] = &[
     r#"HostConfig.RestartPolicy={"Name":"«always¦unless-stopped»"}"#,
     r#"Healthcheck={"Test":["CMD","/bin/true"],"Interval":3600000000000,"StartPeriod":3600000000000,"StartInterval":50000000}"#,
@@ -106,7 +106,7 @@ const REQUESTS: &[(&str, &str)] = &[
 pub fn sequence(random: &mut Random) -> Sequence {
     let containers: &[char] = if random.percent(15) { &['a', 'b'] } else { &['a'] };
     let mut commands = Vec::new();
-    // One name for a sequence: Docker mounts /var/run and /run/file in random order.
+    // Use one spelling per sequence, because Docker mounts /var/run and /run/file in random order.
     let run = random.pick(&["/run", "/run", "/var/run"]);
     for &container in containers {
         commands.push(create(random, container, run));
@@ -141,7 +141,7 @@ fn create(random: &mut Random, container: char, run: &str) -> Command {
             _ => random.text(MOUNTS).replace("@TARGET@", &random.text(&[TARGETS])).replace("@RUN@", run),
         });
     }
-    // Docker fills a volume with two targets from a random one.
+    // Docker populates a volume that has two targets from a random one of them.
     for volume in ["@CASE@-volume", "@CASE@-other"] {
         let mut seen = false;
         options.retain(|option| !option.contains(volume) || !std::mem::replace(&mut seen, true));

@@ -1,4 +1,4 @@
-//! Gives the commands of a sequence to one daemon. After each, it waits until the container is at rest.
+//! Sends the commands of a sequence to one daemon, waiting after each until the container has settled.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -14,7 +14,7 @@ use crate::compare::Facts;
 use crate::daemons::Daemon;
 
 const PROBE: &str = include_str!("probe.sh");
-/// The last line of a program, after it has set its signal handlers.
+/// The last line that a program prints, after installing its signal handlers.
 const READY: &str = "ready=yes";
 
 pub struct Session<'a> {
@@ -30,7 +30,7 @@ pub struct Session<'a> {
 struct Container {
     id: String,
     program: Program,
-    /// After the last command. Null if the container does not exist.
+    /// The state after the last command. Null if the container does not exist.
     inspect: Value,
 }
 
@@ -69,7 +69,7 @@ impl<'a> Session<'a> {
         template.replace("@CASE@", self.name).replace("@HOST@", &self.host.to_string_lossy()).replace("@ID@", id)
     }
 
-    /// `body` with the options of the command.
+    /// Merges the command's options into `body`.
     fn body(&self, mut body: Value, command: &Command, id: &str) -> io::Result<Value> {
         for (path, value) in command.options.iter().filter_map(|option| option.split_once('=')) {
             let field = path.split('.').fold(&mut body, |parent, name| &mut parent[name]);
@@ -83,7 +83,7 @@ impl<'a> Session<'a> {
         Ok(body)
     }
 
-    /// The note of the facts is the message of a refusal, and else empty.
+    /// The facts' note holds the error message if the command was rejected, and is otherwise empty.
     pub fn execute(&mut self, command: &Command) -> io::Result<Facts> {
         let missing = Container { id: "0".repeat(64), program: Program::Server, inspect: Value::Null };
         let mut container = self.containers.get(&command.container).cloned().unwrap_or(missing);
@@ -114,7 +114,7 @@ impl<'a> Session<'a> {
         Ok(facts)
     }
 
-    /// The name of the command and its response. `None`: in this state it would block, or take effect later.
+    /// The command's name and response. `None` if, in this state, it would block or take effect later.
     fn send(
         &self,
         command: &Command,
@@ -182,7 +182,7 @@ impl<'a> Session<'a> {
                 Ok(inspect["ExitCode"].as_i64().filter(|_| inspect["Running"] == false))
             })?;
             facts.add("exec.ExitCode", code);
-            // With these codes the output is an error in the daemon's own words.
+            // With these exit codes, the output is a daemon-specific error message.
             if !(126..=128).contains(&code) {
                 facts.add_output("inside", &started.output());
             }
@@ -190,7 +190,7 @@ impl<'a> Session<'a> {
         Ok(started)
     }
 
-    /// The container, and its output if it was started, once nothing more happens without a command.
+    /// Waits until the container has settled. Returns its state, and its output if it was started.
     fn at_rest(&self, container: &Container, is_ending: bool, since: &str) -> io::Result<Option<(Value, String)>> {
         let response = self.api.call(&format!("GET /containers/{}/json", container.id))?;
         if response.status == 404 {
@@ -236,7 +236,7 @@ impl<'a> Session<'a> {
         while destroyed < self.containers.len() && self.events.read_chunk(&mut pending)? {
             while let Some(end) = pending.iter().position(|byte| *byte == b'\n') {
                 let event: Value = serde_json::from_slice(pending.drain(..=end).as_slice())?;
-                // Docker also destroys what it has failed to create.
+                // Docker also emits `destroy` for containers that it failed to create.
                 if self.containers.values().any(|container| event["Actor"]["ID"] == container.id) {
                     destroyed += usize::from(event["Action"] == "destroy");
                     views::event(&mut facts, &event);

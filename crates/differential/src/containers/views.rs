@@ -1,4 +1,4 @@
-//! Pure. Turns responses into facts, without what differs between any two daemons: ids, times, addresses and paths.
+//! Pure. Turns responses into facts, omitting what always differs between daemons: ids, times, addresses and paths.
 
 use std::io;
 
@@ -8,7 +8,7 @@ use crate::archive::{self, Tree};
 use crate::client::Response;
 use crate::compare::Facts;
 
-/// Replaces ids, and addresses of the daemons' default pools.
+/// Replaces ids, and addresses from the daemons' default pools.
 pub fn anonymize(text: &str) -> String {
     let is_word = |letter: char| letter.is_ascii_alphanumeric() || letter == '.';
     let replace = |part: &str| {
@@ -80,7 +80,7 @@ pub fn body(facts: &mut Facts, name: &str, response: &Response) -> io::Result<()
                 for field in ["Names", "Image", "State", "Labels"] {
                     facts.add_json(&format!("ps.{field}"), &entry[field]);
                 }
-                // Without the duration.
+                // Drop the duration.
                 let words = text(&entry["Status"]).split(' ').enumerate();
                 words
                     .filter(|(at, word)| *at == 0 || word.contains(['(', ')']))
@@ -102,7 +102,7 @@ pub fn body(facts: &mut Facts, name: &str, response: &Response) -> io::Result<()
     Ok(())
 }
 
-/// Events of one action keep their order. That between actions is a race in Docker: `kill`, `die` and `stop`.
+/// Events of the same action keep their order. The order between `kill`, `die` and `stop` is a race in Docker.
 pub fn event(facts: &mut Facts, event: &Value) {
     let attributes = &event["Actor"]["Attributes"];
     let action = text(&event["Action"]).split(':').next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! Hosts and agents. An agent is the reconcile loop and the session without threads: one pass after any change, steps with a
-//! duration, a report until it is acknowledged.
+//! Simulated hosts and agents. An agent is the reconcile loop and the session without threads: one pass after each
+//! change, steps that take time, and a report that is resent until acknowledged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,33 +13,33 @@ use stack_planner::Command;
 use super::world::{EPOCH, Event, World};
 use crate::fake_host::{Behaviour, FakeHost};
 
-/// Between two heartbeats; the watch and the reports are tried again as often.
+/// The heartbeat interval, also used to retry the watch and reports.
 const TICK: u64 = 500;
-/// As the agent has it.
+/// Same value as in the real agent.
 const START_WITHOUT_CONTROLLER: u64 = 5_000;
-/// As the agent has it: the report is said again though nothing has changed.
+/// The interval at which an unchanged report is resent, as in the real agent.
 const SAY_AGAIN: u64 = 15_000;
 
 /// One machine.
 pub(super) struct SimulatedHost {
     pub(super) name: String,
     pub(super) host: FakeHost,
-    /// It has power.
+    /// The host is powered on.
     pub(super) up: bool,
     /// Its link to the controllers works.
     pub(super) connected: bool,
     pub(super) clock_error: i64,
     pub(super) agent: Option<Agent>,
-    /// How often an agent was started.
+    /// The number of agent starts.
     pub(super) lives: u64,
-    /// What the agent's ledger has on disk, as bytes: the assignment and the memory.
+    /// The agent's serialized ledger: the assignment and the restart state.
     disk: Option<(String, String)>,
 }
 
 /// The agent's process.
 pub(super) struct Agent {
     pub(super) life: u64,
-    /// In virtual time, which no clock that is set changes.
+    /// Start time in virtual time, which is unaffected by clock changes.
     started: u64,
     pub(super) assignment: Assignment,
     memory: Memory,
@@ -68,7 +68,7 @@ impl World {
         Timestamp((EPOCH + self.now).saturating_add_signed(wrong))
     }
 
-    /// A message gets through between the node's agent and the leader.
+    /// Whether messages can pass between the node's agent and the leader.
     pub(super) fn can_talk(&self, node: NodeId) -> bool {
         self.leader.up && self.hosts.get(&node).is_some_and(|host| host.up && host.connected && host.agent.is_some())
     }
@@ -149,7 +149,7 @@ impl World {
         Ok(())
     }
 
-    /// What the host does by itself after a step.
+    /// Schedules the host's own follow-up events after a step.
     fn step_took_effect(&mut self, node: NodeId, step: &Step) -> Result<(), String> {
         let task = step.task();
         match step {
@@ -202,7 +202,7 @@ impl World {
     }
 
     pub(super) fn assignment_arrives(&mut self, node: NodeId, offered: Assignment) -> Result<(), String> {
-        // The connection to the lost controllers has ended.
+        // The connection to the pre-restore controllers is closed.
         if offered.generation < self.operator.restored_revision {
             return Ok(());
         }
@@ -223,7 +223,7 @@ impl World {
         }
     }
 
-    /// Heartbeat, watch and reports, as the session repeats them.
+    /// The session's periodic work: heartbeat, watch and reports.
     pub(super) fn node_ticks(&mut self, node: NodeId) -> Result<(), String> {
         self.schedule(TICK, Event::NodeTicks { node });
         if !self.can_talk(node) {
@@ -233,7 +233,7 @@ impl World {
             return Ok(());
         }
         if !self.state.nodes.contains_key(&node) {
-            // A removed node is refused until its operator lets it join again.
+            // A removed node is rejected until its operator rejoins it.
             return Ok(());
         }
         self.hear(node);
@@ -255,7 +255,7 @@ impl World {
         Ok(())
     }
 
-    /// The first word of a host after a restore.
+    /// A host's first message after a restore.
     fn reconcile(&mut self, node: NodeId) -> Result<(), String> {
         let Some(agent) = self.agent_mut(node) else { return Ok(()) };
         let assignment = agent.assignment.clone();
@@ -291,7 +291,7 @@ impl World {
         agent.acknowledged = Some(report);
     }
 
-    /// The agent's process dies. What it was doing has happened or has not.
+    /// Kills the agent. Each in-flight step may or may not have taken effect.
     pub(super) fn kill_agent(&mut self, node: NodeId) {
         let clock = self.host_clock(node);
         let Some(agent) = self.hosts.get_mut(&node).and_then(|host| host.agent.take()) else { return };
@@ -308,7 +308,7 @@ impl World {
             Some((bytes(serde_json::to_string(&agent.assignment)), bytes(serde_json::to_string(&agent.memory))));
     }
 
-    /// An agent starts, with what its disk has.
+    /// Starts an agent from its persisted state.
     pub(super) fn agent_returns(&mut self, node: NodeId) -> Result<(), String> {
         let started = self.now;
         let Some(host) = self.hosts.get_mut(&node).filter(|host| host.up && host.agent.is_none()) else {
@@ -352,7 +352,7 @@ impl World {
         Ok(())
     }
 
-    /// What runs on a host though its assignment does not say so, and what does not though it says so.
+    /// Describes any mismatch between a host's running containers and its assignment.
     pub(super) fn disagreement(&self, node: NodeId) -> Option<String> {
         let host = self.hosts.get(&node)?;
         let decided = stack_planner::assignment(&self.state, node);
@@ -377,7 +377,7 @@ impl World {
         self.hosts.get(&node).is_some_and(|host| host.up && host.host.life(task).is_some())
     }
 
-    /// A node is made known to the controllers.
+    /// Registers a node with the controllers.
     pub(super) fn join(&mut self, node: NodeId) -> Result<(), String> {
         let command: Command = self.join_command(node);
         let outcome = self.commit(command)?;

@@ -1,5 +1,5 @@
-//! Controllers: one replicated state and a leader. Raft is modelled by its guarantees: entries have one order, and a former
-//! leader's proposal may be lost or late.
+//! Simulated controllers: one replicated state and a leader. Raft is modelled by its guarantees: entries are totally
+//! ordered, and a previous leader's proposal may be lost or committed late.
 
 use std::collections::BTreeMap;
 
@@ -10,21 +10,21 @@ use stack_planner::{
 
 use super::world::{EPOCH, Event, World};
 
-/// Silence after which a node is down, as the controllers' liveness watch has it.
+/// The heartbeat timeout after which a node is down, as in the real controllers.
 const SILENCE: u64 = 2_500;
 const LIVENESS_TICK: u64 = 250;
 
-/// Whoever leads, with all that is lost when it does not any more.
+/// The leader's volatile state, which is lost on a leader change.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Leader {
     pub(super) term: u64,
-    /// Nobody leads while false.
+    /// False while there is no leader.
     pub(super) up: bool,
-    /// How wrong its clock is, in milliseconds.
+    /// Its clock skew in milliseconds.
     pub(super) clock_error: i64,
-    /// A plan is on its way through the log.
+    /// A plan is being committed.
     pub(super) committing: bool,
-    /// When it looks again; an earlier wake-up replaces a later one.
+    /// When it plans next. An earlier wake-up replaces a later one.
     pub(super) plans_at: Option<u64>,
     last_heard: BTreeMap<NodeId, u64>,
 }
@@ -34,7 +34,7 @@ impl World {
         Timestamp((EPOCH + self.now).saturating_add_signed(self.leader.clock_error))
     }
 
-    /// Applies one entry of the log, and checks what must hold after each.
+    /// Applies one log entry and checks the invariants.
     pub(super) fn commit(&mut self, command: Command) -> Result<Result<Applied, Rejected>, String> {
         let kind = command.kind();
         let before = self.state.clone();
@@ -58,7 +58,7 @@ impl World {
         Ok(outcome)
     }
 
-    /// The watches of the nodes whose assignment has changed are answered.
+    /// Responds to the watches of nodes whose assignment has changed.
     fn announce_assignments(&mut self, before: &State) {
         let changed: Vec<NodeId> = self
             .state
@@ -73,8 +73,8 @@ impl World {
         self.announce_networks();
     }
 
-    /// The hosts hear of their networks' changes, and what is waited for is acknowledged. A message may be lost: the next
-    /// change is announced with what is still missing, and at last nobody is waited for any longer.
+    /// Sends network changes to the hosts and collects their acknowledgements. A message may be lost: the next change
+    /// resends what is missing, and the wait eventually times out.
     fn announce_networks(&mut self) {
         let revision = self.state.revision;
         let awaited: Vec<NodeId> = self
@@ -169,7 +169,7 @@ impl World {
         Ok(())
     }
 
-    /// What a leader proposed comes out of the log. A former leader's proposal is lost, or comes out late.
+    /// Commits a leader's proposal. A previous leader's proposal is lost or committed late.
     pub(super) fn proposal_lands(&mut self, term: u64, command: Command, late: bool) -> Result<(), String> {
         if term < self.operator.restored_term {
             return Ok(());
@@ -191,7 +191,7 @@ impl World {
         self.commit(command).map(drop)
     }
 
-    /// The liveness watch.
+    /// The liveness monitor.
     pub(super) fn leader_ticks(&mut self) -> Result<(), String> {
         self.schedule(LIVENESS_TICK, Event::LeaderTicks);
         if !self.leader.up {
@@ -237,7 +237,7 @@ impl World {
         Ok(())
     }
 
-    /// Another controller leads, with nothing but the state.
+    /// Elects a new leader, which starts with only the replicated state.
     pub(super) fn change_leader(&mut self, without_one: u64) {
         let term = self.leader.term + 1;
         let wrong = i64::try_from(self.dice.below(4_000)).unwrap_or(0) - 2_000;
@@ -250,7 +250,7 @@ impl World {
             return;
         }
         self.leader.up = true;
-        // Nobody is declared down for a silence that the new leader did not witness.
+        // A new leader restarts all heartbeat timeouts.
         let now = self.now;
         self.leader.last_heard = self
             .state

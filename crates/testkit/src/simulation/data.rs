@@ -1,5 +1,5 @@
-//! The data of volumes. Each start of a container writes a row, and must find all earlier ones. The hosts copy and remove volumes as
-//! the leader tells them to.
+//! Simulated volume data. Each container start writes a row and must find all earlier rows. Hosts copy and remove
+//! volumes as the leader instructs.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +16,7 @@ use crate::specs;
 
 /// The stack whose services have data.
 pub(super) const STACK: &str = "data";
-/// Its services with one replica.
+/// Its single-replica services.
 pub(super) const ALONE: [&str; 2] = ["data/db", "data/wiki"];
 /// A relative mount without `:ro` that its service only reads.
 const READ_ONLY: &str = "html";
@@ -25,7 +25,7 @@ const READ_ONLY: &str = "html";
 pub(super) struct Disks {
     /// All rows that were written to a volume.
     pub(super) rows: BTreeMap<String, u64>,
-    /// The images of the cluster that each host has.
+    /// The cluster images stored on each host.
     pub(super) images: BTreeMap<NodeId, BTreeSet<Digest>>,
     /// The revision of the last promotion of a volume.
     pub(super) promotions: BTreeMap<String, u64>,
@@ -86,14 +86,14 @@ impl World {
         spec
     }
 
-    /// A user moves a volume.
+    /// Simulates a user moving a volume.
     pub(super) fn move_volume(&mut self) -> Result<(), String> {
         let names: Vec<String> = self.state.volumes.keys().filter(|name| name.starts_with(STACK)).cloned().collect();
         let nodes: Vec<NodeId> = self.state.nodes.keys().copied().collect();
         let (Some(name), Some(to)) = (self.dice.pick(&names).cloned(), self.dice.pick(&nodes).copied()) else {
             return Ok(());
         };
-        // The controller asks the host first.
+        // The controller checks with the host first.
         let together = stack_planner::moves::together(&self.state, &name);
         let is_free = |name: &String| {
             let is_outdated = self.state.volumes.get(name).is_some_and(|home| home.outdated.contains_key(&to));
@@ -114,7 +114,7 @@ impl World {
         host.is_some_and(|host| host.host.running().any(|assigned| volumes(assigned).iter().any(|name| name == volume)))
     }
 
-    /// A container has started: all rows are there, and no other host writes any.
+    /// Checks at a container start that all rows are present and that no other host is writing.
     pub(super) fn check_data(&mut self, node: NodeId, task: TaskId) -> Result<(), String> {
         let assigned = self.hosts.get(&node).and_then(|host| host.host.assigned(task));
         let is_shipped = assigned.is_some_and(|assigned| !assigned.spec.container.relative_mounts.is_empty());
@@ -123,18 +123,18 @@ impl World {
         }
         for name in assigned.map(volumes).unwrap_or_default() {
             if !self.state.nodes.contains_key(&node) {
-                // It was removed, and does not know yet.
+                // The node was removed and has not noticed yet.
                 continue;
             }
             let homes = self.state.volumes.get(&name).map(VolumeHome::nodes).unwrap_or_default();
             if is_shipped && !homes.contains(&node) && !self.disks.rows.contains_key(&name) {
-                // The promise for shipped files begins with the report of their first write.
+                // Shipped files are guaranteed only once their first write is reported.
                 continue;
             }
             let generation = self.volume(node, &name).map_or(0, |volume| volume.identity.generation);
             if !homes.contains(&node) && self.disks.promotions.get(&name).is_some_and(|promoted| generation < *promoted)
             {
-                // It was cut off during the promotion, which gave its later writes up.
+                // The node was partitioned during the promotion, which discarded its later writes.
                 continue;
             }
             let mut others = homes.into_iter().filter(|other| *other != node && self.state.nodes.contains_key(other));
@@ -154,7 +154,7 @@ impl World {
         Ok(())
     }
 
-    /// With a node its data leaves the cluster.
+    /// Removing a node removes its data from the cluster.
     pub(super) fn forget_data(&mut self, node: NodeId) {
         let names: Vec<String> = self.disks.rows.keys().cloned().collect();
         for name in names {
@@ -163,7 +163,7 @@ impl World {
         self.change_volumes(node, BTreeMap::clear);
     }
 
-    /// A user gives up the copy of a host, and with it the rows if it is the one that counts.
+    /// Discards a host's copy, and its rows too if it is the authoritative copy.
     pub(super) fn lose_copy(&mut self, node: NodeId, name: &str) {
         let has_all = |node: NodeId| self.volume(node, name).map(|volume| &volume.rows) == self.disks.rows.get(name);
         let homes = self.state.volumes.get(name).map(VolumeHome::nodes).unwrap_or_default();
@@ -173,7 +173,7 @@ impl World {
         self.change_volumes(node, |volumes| drop(volumes.remove(name)));
     }
 
-    /// The leader makes some of the steps of moves. Its results may come late, or never.
+    /// The leader executes some steps of pending moves. Results may arrive late or never.
     pub(super) fn volumes_move(&mut self) -> Result<(), String> {
         if !self.leader.up {
             return Ok(());
@@ -222,7 +222,7 @@ impl World {
         self.standbys_follow()
     }
 
-    /// Whether the source has the volume. None: a host cannot be reached, or is busy.
+    /// Returns whether the source has the volume, or `None` if a host is unreachable or busy.
     fn copy(&mut self, name: &str, moving: &VolumeMove) -> Option<bool> {
         if !self.can_talk(moving.from) || !self.can_talk(moving.to) || self.runs_with(moving.from, name) {
             return None;

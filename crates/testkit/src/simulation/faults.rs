@@ -1,4 +1,4 @@
-//! Failures, and their end.
+//! Fault injection and recovery.
 
 use stack_model::{Availability, NodeId};
 use stack_planner::{Command, State};
@@ -12,7 +12,7 @@ impl World {
         self.dice.pick(&nodes).copied()
     }
 
-    /// One fault of any kind.
+    /// Injects one random fault.
     pub(super) fn fault_happens(&mut self) -> Result<(), String> {
         if !self.troubled || !self.settings.faults {
             return Ok(());
@@ -120,7 +120,7 @@ impl World {
         self.tell(|world| format!("{} has no trouble any more", world.name(node)));
     }
 
-    /// Every controller stops and starts: the state is written and read back.
+    /// Restarts all controllers: the state is serialized and read back.
     pub(super) fn store_and_load(&mut self) -> Result<(), String> {
         self.check_stored_state()?;
         let written =
@@ -131,8 +131,8 @@ impl World {
         Ok(())
     }
 
-    /// Nothing goes wrong any more: every host, agent, link and controller works, every node takes tasks, and every
-    /// stack is deployed once more in a form that can run.
+    /// Ends all faults: every host, agent, link and controller works, every node accepts tasks, and every stack is
+    /// redeployed in a runnable form.
     pub(super) fn heal_everything(&mut self) -> Result<(), String> {
         self.troubled = false;
         self.tell(|_| "everything is healed".to_owned());

@@ -1,4 +1,5 @@
-//! Images that exist only in the cluster. No command and no host removes the last copy of one that a stack or its history needs.
+//! Images that exist only in the cluster. Checks that no command or host removes the last copy of an image that a stack
+//! or its history needs.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,7 +15,7 @@ const TAG: &str = "latest";
 const COPIES: usize = 2;
 
 impl World {
-    /// The operator builds a new version on some host. `None`: not this time.
+    /// The operator may build a new version on a random host. Returns `None` if not.
     pub(super) fn push_image(&mut self) -> Result<Option<Digest>, String> {
         let nodes: Vec<NodeId> = self.state.nodes.keys().copied().filter(|node| self.can_talk(*node)).collect();
         let Some(node) = self.dice.pick(&nodes).copied().filter(|_| self.dice.chance(70)) else { return Ok(None) };
@@ -45,7 +46,7 @@ impl World {
         self.commit(command).map(drop)
     }
 
-    /// The leader chooses hosts for the copies, and some hosts report theirs and follow.
+    /// The leader assigns copies to hosts, and some hosts report their images and follow the assignment.
     pub(super) fn images_follow(&mut self) -> Result<(), String> {
         if self.disks.images.is_empty() {
             return Ok(());
@@ -78,7 +79,7 @@ impl World {
         Ok(())
     }
 
-    /// A host keeps only these images.
+    /// Removes all of a host's images except `kept`.
     pub(super) fn drop_images(&mut self, node: NodeId, kept: &BTreeSet<Digest>) -> Result<(), String> {
         let dropped: Vec<Digest> =
             self.disks.images.entry(node).or_default().extract_if(.., |image| !kept.contains(image)).collect();

@@ -16,25 +16,25 @@ use stack_planner::{
 use super::networks;
 use super::world::World;
 
-/// One in so many plans is put to the expensive questions.
+/// The expensive checks run on one in this many plans.
 const SAMPLE: u64 = 4;
-/// After so many plans without any news there must be nothing left to decide.
+/// Planning must converge within this many plans if no new input arrives.
 const ROUNDS: usize = 6;
-/// Long after anything that waits for a time.
+/// Longer than any timer.
 const MUCH_LATER: Milliseconds = Milliseconds::from_seconds(86_400);
 
-/// What was seen before, to compare with.
+/// History that the invariants compare against.
 #[derive(Debug, Default)]
 pub(super) struct Watched {
-    /// Where each task's container was made.
+    /// The node on which each task's container was created.
     homes: BTreeMap<TaskId, NodeId>,
-    /// Every task that ever was: an id is never used again.
+    /// Every task id ever seen, to check that none is reused.
     tasks: BTreeSet<TaskId>,
     assignments: BTreeMap<NodeId, Assignment>,
 }
 
 impl World {
-    /// After each entry of the log.
+    /// Runs after each log entry.
     pub(super) fn check_entry(&mut self, before: &State, outcome: &Result<Applied, Rejected>) -> Result<(), String> {
         let after = &self.state;
         if after.revision != before.revision + 1 || after.time < before.time {
@@ -63,7 +63,7 @@ impl World {
         self.check_assignments()
     }
 
-    /// While nothing but a rollout happens, so many slots of every service serve.
+    /// Checks that every service keeps enough ready slots during a fault-free rollout.
     fn check_rollout(&self) -> Result<(), String> {
         let Some(least) = self.least_ready else { return Ok(()) };
         for key in self.state.services.keys() {
@@ -76,7 +76,7 @@ impl World {
         Ok(())
     }
 
-    /// A changed assignment has a greater generation; the same generation is the same document.
+    /// Checks that a changed assignment has a higher generation, and that equal generations have equal content.
     fn check_assignments(&mut self) -> Result<(), String> {
         for node in self.state.nodes.keys() {
             let present = assignment(&self.state, *node);
@@ -91,7 +91,7 @@ impl World {
         Ok(())
     }
 
-    /// Before a plan is proposed.
+    /// Runs before a plan is proposed.
     pub(super) fn check_plan(&mut self, decided: &Plan, clock: Timestamp) -> Result<(), String> {
         if decided.is_empty() {
             return check_wake_up(&self.state, clock, decided.wake_at);
@@ -133,7 +133,7 @@ impl World {
         Err(format!("the planner goes on though nothing happens, at last with {:?}", present.changes))
     }
 
-    /// The state can be stored: what is read back is equal, and leads to the same decisions.
+    /// Checks that the state survives a serialization round trip and then yields the same plan.
     pub(super) fn check_stored_state(&self) -> Result<(), String> {
         let written =
             serde_json::to_string(&self.state).map_err(|error| format!("the state cannot be stored: {error}"))?;
@@ -156,7 +156,7 @@ impl World {
         Ok(())
     }
 
-    /// After a container was made.
+    /// Runs after a container is created.
     pub(super) fn check_container_is_alone(&mut self, node: NodeId, task: TaskId) -> Result<(), String> {
         match self.watched.homes.insert(task, node) {
             Some(other) if other != node => {
@@ -166,7 +166,7 @@ impl World {
         }
     }
 
-    /// When everything has been whole for long enough: it is as the user wants it, or says truly why not.
+    /// Checks after recovery that the desired state is reached, or that the reported reason is correct.
     pub(super) fn check_convergence(&mut self) -> Result<(), String> {
         for node in self.hosts.keys() {
             if let Some(disagreement) = self.disagreement(*node) {
@@ -183,7 +183,7 @@ impl World {
                 return Err(format!("service {key} was removed but is still there"));
             }
             for task in self.state.tasks_of(key).filter(|task| task.is_active()) {
-                // One that is started again and again may be seen in any moment of it.
+                // A crash-looping task can be observed in any phase.
                 let waits = self.some_rollout_waits_for_a_place();
                 if task.status.ready != self.really_runs(task.node, task.id) && !waits {
                     return Err(format!("t{} of {key} is not as it was reported", task.id.bits()));
@@ -214,7 +214,7 @@ impl World {
         })
     }
 
-    /// No node can really take one more task of the service.
+    /// Checks that no node can actually take another task of the service.
     fn check_reason(
         &self,
         key: &stack_model::ServiceKey,
@@ -308,7 +308,7 @@ fn started(changes: &[Change]) -> BTreeSet<(String, Slot)> {
         .collect()
 }
 
-/// Time alone changes nothing before the plan asks to be woken.
+/// Checks that the plan does not change before its requested wake-up time.
 fn check_wake_up(state: &State, clock: Timestamp, wake_at: Option<Timestamp>) -> Result<(), String> {
     let mut draw = || u128::MAX;
     let (later, until) = match wake_at {
@@ -324,10 +324,10 @@ fn check_wake_up(state: &State, clock: Timestamp, wake_at: Option<Timestamp>) ->
     }
 }
 
-/// What must hold between the state before an entry and the one after it.
+/// Checks the invariants between the states before and after an entry.
 ///
 /// # Errors
-/// It does not: what, and of which task or service.
+/// Describes the violation and the task or service involved.
 pub fn check_transition(before: &State, after: &State, outcome: &Result<Applied, Rejected>) -> Result<(), String> {
     if !matches!(outcome, Ok(Applied { changed: true, .. })) {
         let mut same = before.clone();
@@ -366,12 +366,12 @@ fn check_progress(earlier: &Task, task: &Task) -> Result<(), String> {
     if same { Ok(()) } else { Err(format!("t{id} became another task")) }
 }
 
-/// A task is only made where it may be.
+/// Checks that a new task's placement is valid.
 fn check_new_task(state: &State, task: &Task) -> Result<(), String> {
     let id = task.id.bits();
     let service = state.services.get(&task.service).ok_or_else(|| format!("t{id} is of no service"))?;
     let node = state.nodes.get(&task.node).ok_or_else(|| format!("t{id} is on no node"))?;
-    // A held task starts when the one before it in its slot has ended.
+    // A held task starts when its predecessor in the slot has stopped.
     let makes_room = |other: &Task| {
         let mut of_slot = state.tasks_in(&other.service, other.slot);
         of_slot.any(|task| task.held && task.is_active() && task.revision > other.revision)
@@ -402,7 +402,7 @@ fn check_new_task(state: &State, task: &Task) -> Result<(), String> {
     Ok(())
 }
 
-/// A job starts nothing that has succeeded, and not more at once than it may.
+/// Checks that a job never reruns a completed slot or exceeds its concurrency limit.
 fn check_run(state: &State, service: &stack_planner::Service, task: &Task) -> Result<(), String> {
     let id = task.id.bits();
     if !service.spec.mode.is_job() {
@@ -449,7 +449,7 @@ fn fits(node: &Node, here: &[&Task], key: &stack_model::ServiceKey, service: &Se
         && service.placement.max_replicas_per_node.is_none_or(|limit| of_service < limit as usize)
 }
 
-/// No two services publish one port on all hosts.
+/// Checks that no two services publish the same ingress port.
 fn check_published_ports(state: &State) -> Result<(), String> {
     let mut taken = BTreeMap::new();
     for (key, service) in state.services.iter().filter(|(_, service)| !service.removing) {
@@ -463,10 +463,10 @@ fn check_published_ports(state: &State) -> Result<(), String> {
     Ok(())
 }
 
-/// What must hold after each pass of an agent.
+/// Checks the invariants after an agent pass.
 ///
 /// # Errors
-/// It does not: what, and of which task.
+/// Describes the violation and the task involved.
 pub fn check_pass(
     want: &Assignment,
     have: &Observed,
@@ -500,7 +500,7 @@ pub fn check_pass(
             return Err(format!("t{} is reported as {} after it was further", task.bits(), status.phase));
         }
     }
-    // The same look a moment later says and does the same, unless it asked to be woken.
+    // Repeating the pass a moment later gives the same result, unless it requested a wake-up.
     let after = Circumstances { memory: &decided.memory, ..circumstances };
     if decided.steps.is_empty() && circumstances.busy.is_empty() {
         let later = match decided.wake_at {

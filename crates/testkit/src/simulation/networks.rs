@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use stack_model::{DesiredState, EndpointState, NetworkDocument, NodeId, Phase, Readiness, TaskId};
 use stack_planner::{State, assignment, network_document};
 
-/// After each entry that changed something.
+/// Runs after each entry that changed the state.
 pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
     let mut numbers = BTreeSet::new();
     for name in after.networks.keys() {
@@ -36,7 +36,7 @@ pub(super) fn check(before: &State, after: &State) -> Result<(), String> {
     check_tasks(before, after)
 }
 
-/// Nobody on a network shares an address with anybody else, and everybody's addresses are of its subnets.
+/// Checks that all addresses on a network are unique and inside its subnets.
 fn check_document(state: &State, document: &NetworkDocument) -> Result<(), String> {
     let name = &document.name;
     let subnets = &state.networks[name].subnets;
@@ -83,8 +83,8 @@ fn check_document(state: &State, document: &NetworkDocument) -> Result<(), Strin
     Ok(())
 }
 
-/// A task has its addresses as long as it may run, and is not asked to end while a host that is heard may send it
-/// something new.
+/// Checks that a task keeps its addresses while it may run, and is not stopped while a live host may still send it new
+/// connections.
 fn check_tasks(before: &State, after: &State) -> Result<(), String> {
     let mut told: BTreeMap<NodeId, stack_model::Assignment> = BTreeMap::new();
     for task in after.tasks.values().filter(|task| !task.status.phase.is_terminal()) {
@@ -104,7 +104,7 @@ fn check_tasks(before: &State, after: &State) -> Result<(), String> {
         let assigned = told.entry(task.node).or_insert_with(|| assignment(after, task.node));
         if assigned.tasks.get(&id).is_some_and(|task| task.desired == DesiredState::Stopped) {
             let late = after.time >= draining.since + stack_model::Draining::LONGEST;
-            // A host that came to the network later never knew the task as one that serves.
+            // A host that joined the network later never routed to the task.
             let missing = task.spec.networks.keys().filter_map(|name| before.networks.get(name)).any(|network| {
                 network
                     .hosts

@@ -1,4 +1,5 @@
-//! An operator who works with data: edits of the stack file, moves, promotions, prunes, drains, removals, and backups and restores of the cluster.
+//! A simulated operator who manages data: stack file edits, moves, promotions, prunes, drains, removals, and cluster
+//! backups and restores.
 
 use stack_model::spec::StandbySpec;
 use stack_model::{Availability, Milliseconds, NodeId, ServiceKey};
@@ -12,10 +13,10 @@ use crate::specs;
 
 #[derive(Debug, Default)]
 pub(super) struct Operator {
-    /// In the place of the users of other runs.
+    /// If set, the operator replaces the simulated users.
     pub(super) is_active: bool,
     backups: Vec<State>,
-    /// Messages from before the last restore are of another Raft group.
+    /// Messages from before the last restore belong to another Raft group.
     pub(super) restored_revision: u64,
     pub(super) restored_term: u64,
 }
@@ -50,7 +51,7 @@ impl World {
         }
     }
 
-    /// An operator does not wait for the last command.
+    /// The operator does not wait for the previous command to finish.
     fn schedule_soon(&mut self) {
         if self.dice.chance(3) {
             let after = self.dice.between(1, 50);
@@ -58,10 +59,10 @@ impl World {
         }
     }
 
-    /// The database is renamed or scaled to 0, and other services come and go, one of them with its volume.
+    /// Renames the database or scales it to 0, and adds or removes other services, one of which shares its volume.
     fn edit_stack(&mut self) -> Result<(), String> {
         let mut spec = self.data_stack();
-        // The promise for shipped files is weaker, and other runs check it.
+        // Shipped files have weaker guarantees, which other runs check.
         spec.services.retain(|name, _| ["db", "ring"].contains(&name.as_str()));
         let name = |text: &str| specs::key(&format!("{STACK}/{text}")).service;
         if let Some(mut db) = spec.services.remove(&name("db")) {
@@ -98,9 +99,9 @@ impl World {
         self.commit(Command::Restart { services: [key].into(), before: None }).map(drop)
     }
 
-    /// `docker volume prune --all`. It may only take the data of services that are not deployed.
+    /// Simulates `docker volume prune --all`, which may remove only the data of undeployed services.
     fn prune(&mut self, node: NodeId) {
-        // A host that lags behind judges by what it knows, as Docker would.
+        // A lagging host decides from its own stale view, as Docker would.
         let present = stack_planner::assignment(&self.state, node);
         let Some(host) =
             self.hosts.get(&node).filter(|host| host.agent.as_ref().is_some_and(|agent| agent.assignment == present))
@@ -122,7 +123,7 @@ impl World {
         }
     }
 
-    /// `stack node rm` without `--force`, and the host's disk is erased.
+    /// Simulates `stack node rm` without `--force`, then erases the host's disk.
     fn retire(&mut self, node: NodeId) -> Result<(), String> {
         let has_last_copy = stack_planner::removal::loss(&self.state, node) != Default::default();
         // The first host is the one that restores backups.
@@ -143,16 +144,17 @@ impl World {
         self.drop_images(node, &Default::default())
     }
 
-    /// All controllers are lost, and one gets any of the backups.
+    /// Loses all controllers and restores a random backup on one host.
     fn restore(&mut self) -> Result<(), String> {
         let Some(mut state) = self.dice.pick(&self.operator.backups).cloned() else { return Ok(()) };
         self.tell(|_| format!("operator: restores the backup of revision {}", state.revision));
         self.summary.restores += 1;
-        // No state can wait for a host that joined after it. docs/recovery.md says so.
+        // A restored state cannot wait for a host that joined after the backup. See docs/recovery.md.
         for (_, host) in self.hosts.iter().filter(|(node, _)| !state.nodes.contains_key(*node)) {
             self.disks.rows.retain(|name, _| !host.host.volumes.contains_key(name));
         }
-        // Two restores are never within one millisecond, and controllers' clocks differ by less than the time between them.
+        // Assume that two restores never happen within one millisecond, and that clock skew is smaller than the time
+        // between them.
         let now = self.leader_clock().max(self.state.time) + Milliseconds::from_seconds(1);
         go_on_without_controllers(&mut state, now, None);
         self.state = state;
@@ -161,13 +163,13 @@ impl World {
         self.join(NodeId::from_bits(1))
     }
 
-    /// Follows the hints of tasks that wait for the results of the operator's own commands.
+    /// Follows the hints of tasks that are pending because of the operator's own commands.
     pub(super) fn follow_hints(&mut self) -> Result<(), String> {
         self.give_up_lost_volumes()?;
         if self.state.services.keys().any(|key| self.state.is_placeholder(key)) {
             self.deploy_data()?;
         }
-        // One of two volumes was moved while no service had both.
+        // One of two volumes was moved while no service used both.
         let [name, other] = ["rows", "log"].map(|volume| format!("{STACK}_{volume}"));
         let holder = |name: &String| inventory::holders(&self.state, name).first().copied();
         let home = |name: &String| holder(name).or_else(|| Some(self.state.volumes.get(name)?.last));
@@ -176,7 +178,7 @@ impl World {
         self.commit(Command::ChangeVolume { name, change: VolumeChange::Move { to } }).map(drop)
     }
 
-    /// They were pruned after the backup.
+    /// Forgets volumes that were pruned after the backup.
     fn give_up_lost_volumes(&mut self) -> Result<(), String> {
         let is_missing = |name: &String, node: NodeId| inventory::is_missing(&self.state, name, node);
         let missing = self.state.volumes.iter().filter(|(name, home)| is_missing(name, home.last));

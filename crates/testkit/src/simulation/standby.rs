@@ -1,4 +1,5 @@
-//! Standby copies. A promotion gives up only the rows that its copy lacks, and no copy is deleted while the volume is lost.
+//! Standby copies. Checks that a promotion loses only the rows that its copy lacks, and that no copy is deleted while
+//! the volume is lost.
 
 use stack_model::NodeId;
 use stack_planner::Command;
@@ -21,7 +22,7 @@ impl World {
         self.wake_agent(node, 1);
     }
 
-    /// The leader makes some of the steps of standby copies.
+    /// The leader executes some pending steps for standby copies.
     pub(super) fn standbys_follow(&mut self) -> Result<(), String> {
         for step in standby::steps(&self.state, self.state.time) {
             if self.dice.chance(60) {
@@ -53,14 +54,14 @@ impl World {
             Some((name.clone(), found.clone()))
         };
         let Some(volumes) = group.volumes.iter().map(volume).collect() else { return };
-        // Rounds without changes would keep the cluster from coming to rest.
+        // Skip rounds without changes, which would keep the cluster from becoming quiescent.
         let is_same = self.standby(target, &group.name).is_some_and(|copy| copy.volumes == volumes);
         if !is_same && self.can_talk(group.source) && self.can_talk(target) {
             self.set_standby(target, &group.name, Some(FakeStandby { volumes, taken_at: self.state.time }));
         }
     }
 
-    /// The operator promotes a copy of every volume for which that is accepted.
+    /// The operator promotes a copy of every volume that allows it.
     pub(super) fn promote(&mut self) -> Result<(), String> {
         for name in self.state.volumes.keys().cloned().collect::<Vec<_>>() {
             let Ok(found) = standby::promotable(&self.state, &name, None) else { continue };
@@ -79,7 +80,7 @@ impl World {
         Ok(())
     }
 
-    /// False: the host cannot do it now.
+    /// Returns false if the host cannot do it now.
     pub(super) fn promote_copy(&mut self, node: NodeId, promotion: &Promotion) -> bool {
         let generation = promotion.generation;
         let mut names = standby::of_promotion(&self.state, generation);
@@ -98,7 +99,7 @@ impl World {
         true
     }
 
-    /// False: the host cannot do it now.
+    /// Returns false if the host cannot do it now.
     pub(super) fn set_aside(&mut self, node: NodeId, name: &str, until: u64) -> bool {
         if !self.can_talk(node) || self.runs_with(node, name) {
             return false;

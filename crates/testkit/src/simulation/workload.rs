@@ -1,4 +1,5 @@
-//! Actions of users: stacks are deployed, changed, scaled and removed, nodes drained, labelled and removed.
+//! Simulated user actions: deploying, changing, scaling and removing stacks, and draining, labelling and removing
+//! nodes.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +27,7 @@ const ZONES: [&str; 2] = ["north", "south"];
 const MIB: u64 = 1 << 20;
 
 impl World {
-    /// The cluster's first entries.
+    /// Commits the entries that create the cluster.
     pub(super) fn found_cluster(&mut self) -> Result<(), String> {
         self.leader.up = true;
         self.leader.term = 1;
@@ -136,7 +137,7 @@ impl World {
         let force = self.dice.chance(20);
         let down = self.state.nodes.get(&id).is_some_and(|node| node.readiness == Readiness::Down);
         if force || down || self.dice.chance(20) {
-            // Refused for a node that is up and in use: that is checked elsewhere.
+            // Rejected for a node that is up and in use; another check covers that.
             if self.commit(Command::RemoveNode { id, force })?.is_ok() {
                 self.forget_data(id);
             }
@@ -153,8 +154,7 @@ impl World {
         Ok(())
     }
 
-    /// Containers that belong to no stack are run and removed on a host, on whatever networks there are. A word of it that comes
-    /// late is not listened to.
+    /// Creates and removes standalone containers on a host's networks. Late declarations are ignored.
     fn guests_come_and_go(&mut self, node: NodeId) -> Result<(), String> {
         let names: Vec<String> = self.state.networks.keys().cloned().collect();
         let mut guests = GuestWishes::new();
@@ -201,7 +201,7 @@ impl World {
         self.must(Command::RemoveStack { stack })
     }
 
-    /// The same file once more: nothing may change.
+    /// Redeploys the same file, which must change nothing.
     fn deploy_again(&mut self) -> Result<(), String> {
         let same: Vec<StackSpec> = self
             .state
@@ -214,7 +214,7 @@ impl World {
         let rolled_back = spec.services.iter().any(|(name, wanted)| {
             let key = ServiceKey { stack: spec.name.clone(), service: name.clone() };
             self.state.services.get(&key).is_none_or(|service| {
-                // What is in force is not what the file says: the user tries the file again.
+                // The current state differs from the file, so a redeploy is expected to change it.
                 service.removing
                     || service.stopped
                     || service.spec.container != wanted.container
@@ -246,7 +246,7 @@ impl World {
                 if let Some(service) = chosen.as_ref().and_then(|name| spec.services.get_mut(name)) {
                     self.change(service);
                 }
-                // As a Docker client does it.
+                // Update as a Docker client would.
                 if self.dice.chance(30) {
                     let expected_revision = self.state.stacks.get(&spec.name).map_or(0, |stack| stack.revision);
                     let (spec, force) = (Box::new(spec), self.dice.chance(20));
@@ -258,7 +258,7 @@ impl World {
             }
             _ => self.new_stack(name),
         };
-        // Two stacks that want one port: the second is refused, and nothing changes.
+        // If two stacks publish the same port, the second is rejected and nothing changes.
         let _ = self.commit(Command::PutStack {
             spec: Box::new(spec),
             expected_revision: None,
@@ -267,7 +267,7 @@ impl World {
         Ok(())
     }
 
-    /// A new version of jobs, which succeed, fail, or take long.
+    /// Deploys a new version of the jobs, which succeed, fail, or run for a long time.
     fn deploy_jobs(&mut self) -> Result<(), String> {
         self.deploys += 1;
         let (total, at_once) = (self.dice.below(6), self.dice.below(4));
@@ -317,7 +317,7 @@ impl World {
         spec
     }
 
-    /// One change of any kind.
+    /// Makes one random change.
     fn change(&mut self, spec: &mut ServiceSpec) {
         self.deploys += 1;
         match self.dice.below(14) {
@@ -398,7 +398,7 @@ impl World {
         }
     }
 
-    /// Every stack again, in a form that can run; and one that ends by itself, well or not.
+    /// Redeploys every stack in a runnable form, plus one whose tasks exit on their own with success or failure.
     pub(super) fn deploy_what_can_run(&mut self) -> Result<(), String> {
         let specs: Vec<StackSpec> = self
             .state
@@ -434,7 +434,7 @@ impl World {
     }
 }
 
-/// The wanted service with the port numbers that were drawn for it.
+/// The desired service with the ports that were allocated for it.
 fn with_ports(wanted: &ServiceSpec, present: &ServiceSpec) -> ServiceSpec {
     let mut wanted = wanted.clone();
     for (port, filled) in wanted.ports.iter_mut().zip(&present.ports) {

@@ -1,4 +1,4 @@
-//! Virtual time: the event queue, and a whole run.
+//! Virtual time: the event queue and the main loop of a run.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap, VecDeque};
@@ -16,18 +16,18 @@ use super::operator::Operator;
 use crate::dice::Dice;
 use crate::specs;
 
-/// Virtual time begins here, so that clocks may be wrong in both directions.
+/// The start of virtual time. Non-zero so that clocks can be skewed in both directions.
 pub(super) const EPOCH: u64 = 1_700_000_000_000;
-/// How long things go wrong.
+/// The duration of the fault injection phase.
 const TROUBLED: u64 = 25_000;
-/// How long the healed cluster may take to be as wanted.
+/// The time allowed for convergence after the faults end.
 const TO_CONVERGE: u64 = 150_000;
-/// How long nothing may move after that; longer than any pause that the planner or the agent makes.
+/// How long the cluster must then stay quiescent. Longer than any planner or agent delay.
 const QUIET: u64 = 75_000;
-/// Lines of the story that are kept.
+/// The number of trace lines kept.
 const STORY: usize = 1_500;
 
-/// Something that is going to happen.
+/// A scheduled event.
 #[derive(Debug, Clone)]
 pub(super) enum Event {
     AgentPasses { node: NodeId, life: u64 },
@@ -77,16 +77,16 @@ impl Ord for Scheduled {
     }
 }
 
-/// What a run did, so that a test can tell that it did something.
+/// Counters that let a test verify that a run exercised something.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Summary {
-    /// Entries of the log that changed the state.
+    /// Log entries that changed the state.
     pub entries: u64,
-    /// Commands of the user that were accepted.
+    /// Accepted user commands.
     pub commands: u64,
-    /// Tasks that were made.
+    /// Tasks created.
     pub tasks: u64,
-    /// Steps that agents began.
+    /// Steps started by agents.
     pub steps: u64,
     /// Restores of the cluster from a backup.
     pub restores: u64,
@@ -94,21 +94,21 @@ pub struct Summary {
     pub promotions: u64,
     /// Hosts that were removed without `--force`.
     pub retired: u64,
-    /// Faults that happened.
+    /// Faults injected.
     pub faults: u64,
-    /// Changes of plans that no longer fitted when they were committed.
+    /// Planned changes that no longer applied at commit time.
     pub skipped: u64,
     /// Services that were rolled back or whose rollout was paused.
     pub failed_rollouts: u64,
-    /// Services that had a slot without a place at the end.
+    /// Services with an unscheduled slot at the end.
     pub unplaced: u64,
 }
 
-/// A cluster and everything around it.
+/// A simulated cluster and its environment.
 pub(super) struct World {
     pub(super) settings: Settings,
     pub(super) dice: Dice,
-    /// Virtual milliseconds from the beginning.
+    /// Virtual milliseconds since the start of the run.
     pub(super) now: u64,
     queue: BinaryHeap<Reverse<Scheduled>>,
     order: u64,
@@ -118,12 +118,12 @@ pub(super) struct World {
     pub(super) watched: Watched,
     pub(super) disks: Disks,
     pub(super) operator: Operator,
-    /// Things go wrong.
+    /// Faults are being injected.
     pub(super) troubled: bool,
-    /// The last entry that changed the state, and the last report.
+    /// The time and description of the last state change or report.
     pub(super) last_movement: (u64, String),
     pub(super) drawn_ids: u128,
-    /// The least number of slots of every service that serve, where only rollouts happen.
+    /// In rollout-only runs, the minimum number of ready slots per service.
     pub(super) least_ready: Option<usize>,
     /// Makes every deploy differ from the one before.
     pub(super) deploys: u64,
@@ -159,7 +159,7 @@ impl World {
         self.story.iter().cloned().collect()
     }
 
-    /// Writes a line of the story where one is wanted.
+    /// Appends a trace line if tracing is enabled.
     pub(super) fn tell(&mut self, line: impl FnOnce(&Self) -> String) {
         if self.settings.traced {
             let line = format!("{:>7}.{:03} {}", self.now / 1000, self.now % 1000, line(self));
@@ -175,17 +175,17 @@ impl World {
         self.queue.push(Reverse(Scheduled { at: self.now.saturating_add(after), order: self.order, event }));
     }
 
-    /// True time, as no clock of the cluster shows it.
+    /// The true time, without any host's clock skew.
     pub(super) const fn true_time(&self) -> Timestamp {
         Timestamp(EPOCH + self.now)
     }
 
-    /// Something of the cluster moved.
+    /// Records activity for the quiescence check.
     pub(super) fn moved(&mut self, what: impl FnOnce() -> String) {
         self.last_movement = (self.now, if self.settings.traced { what() } else { String::new() });
     }
 
-    /// Plays the whole run.
+    /// Runs the whole simulation.
     pub(super) fn play(&mut self) -> Result<Summary, String> {
         self.found_cluster()?;
         self.play_until(TROUBLED)?;
@@ -194,7 +194,7 @@ impl World {
         self.check_convergence()?;
         let (converged, told) = (self.now, self.story.len());
         self.play_until(TROUBLED + TO_CONVERGE + QUIET)?;
-        // A rollout that waits for a place leaves old tasks as they are, also such as end again and again.
+        // A rollout that cannot be scheduled leaves old tasks in place, including crash-looping ones.
         if self.last_movement.0 > converged && !self.some_rollout_waits_for_a_place() {
             let (at, what) = &self.last_movement;
             return Err(format!(
@@ -207,7 +207,7 @@ impl World {
         Ok(self.summary)
     }
 
-    /// Plays a few rollouts of one service, one after the other.
+    /// Runs several consecutive rollouts of one service.
     pub(super) fn play_rollouts(&mut self) -> Result<Summary, String> {
         self.troubled = false;
         self.found_cluster()?;

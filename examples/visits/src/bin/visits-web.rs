@@ -1,5 +1,5 @@
-//! A web service that shows its host and a number of visits, which it keeps in a volume. It is one static file that uses only the
-//! standard library.
+//! A web service that shows its host name and a visit count, which it stores in a volume. It is a single static binary
+//! that uses only the standard library.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -16,7 +16,7 @@ struct Service {
 }
 
 fn main() -> std::io::Result<()> {
-    // The image has no shell and no curl: the program is its own health probe.
+    // The image has no shell or curl, so the program is its own health probe.
     if std::env::args().nth(1).as_deref() == Some("healthy") {
         return probe();
     }
@@ -34,7 +34,7 @@ fn main() -> std::io::Result<()> {
         let service = Arc::clone(&service);
         std::thread::spawn(move || {
             if let Err(error) = answer(&service, connection) {
-                log(&format!("a visitor went away: {error}"));
+                log(&format!("a visitor disconnected: {error}"));
             }
         });
     }
@@ -70,7 +70,7 @@ fn answer(service: &Service, mut connection: TcpStream) -> std::io::Result<()> {
         "healthy\n".to_owned()
     } else {
         let visits = service.visits.fetch_add(1, Ordering::Relaxed) + 1;
-        // A count is worth less than an answer: a full or missing volume does not fail the visit.
+        // The response matters more than the count, so a full or missing volume does not fail the visit.
         let _ = std::fs::write(&service.file, visits.to_string());
         log(&format!("visit {visits} from {}", peer.ip()));
         format!("{} from {}, visit {visits}\n", service.greeting, service.host)

@@ -1,7 +1,7 @@
-//! The host of release 53aeeb5.
+//! A host from release 53aeeb5.
 //!
-//! The repository has no binaries of other projects. `format-1/host.tar.xz` therefore lacks `bin/busybox` in its only layer, and
-//! the blob of that layer, which only a push or an export would read.
+//! The repository contains no third-party binaries. `format-1/host.tar.xz` therefore omits `bin/busybox` from its only
+//! layer, as well as that layer's blob, which only a push or an export would read.
 
 use std::fs;
 
@@ -13,7 +13,7 @@ use crate::world::World;
 
 const LAYER: &str = "state/images/layers/42efbe28d1ffd5fad7316540a12179b8315f5081467b728291aee2634930218d/root";
 
-/// `clock`: the offset of the host's clock, in the notation of `faketime`.
+/// `clock` is the offset of the host's clock, in `faketime` notation.
 pub fn host_opens(clock: Option<&'static str>) {
     let busybox = stack_testenv::busybox();
     let mut world = World::with("format-1", clock, |root| {
@@ -34,7 +34,7 @@ pub fn host_opens(clock: Option<&'static str>) {
     assert_host_objects(&world);
     assert_eq!(fs::read_to_string(volume_file(&world, "shop_rows", "rows")).unwrap(), "first row\n");
 
-    // The backup of the last full hour was missed, and is made now.
+    // The backup for the last full hour was missed, and is taken now.
     wait_for(&world, true, || {
         let files = fs::read_dir(world.path().join("backups")).into_iter().flatten();
         let mut names = files.map(|file| file.unwrap().file_name().into_string().unwrap());

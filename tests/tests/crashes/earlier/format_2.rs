@@ -1,6 +1,7 @@
-//! The host and the backups of release 859bf71. Their keys and tokens were made for these tests.
+//! A host and backups from release 859bf71. Their keys and tokens were generated for these tests.
 //!
-//! The layers of the host contain BusyBox and are verified by checksum, so the host is shared test data outside of the repository.
+//! The host's layers contain BusyBox and are verified by checksum, so the host is shared test data outside the
+//! repository.
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
@@ -16,12 +17,12 @@ use super::{
 use crate::world::World;
 
 const REGISTRY_SETTINGS: &str = "registry_listen = \"0.0.0.0:5000\"\n";
-/// A `RUN` step drew it at random, so it changes if the image is built again.
+/// A `RUN` step generated this randomly, so it changes if the image is rebuilt.
 const BUILD_ID: &str = "9f229cc3-0211-4560-b95c-287503b837ff";
 const WEB_TASKS: [&str; 2] = ["9ejq29up6rxvfjgoe3dawmgew", "b8489oystyew8yqybi08nb4vt"];
 const LAST_VOLUME_BACKUP: &str = "shop_rows-20261225T070300Z.tar.zst";
 
-/// `clock`: the offset of the host's clock, in the notation of `faketime`.
+/// `clock` is the offset of the host's clock, in `faketime` notation.
 pub fn host_opens(clock: Option<&'static str>) {
     let shared = stack_testenv::shared("upgrade/859bf71");
     let world = World::with("format-2", clock, |root| {
@@ -73,7 +74,7 @@ pub fn backups_open() {
     }
 }
 
-/// The modes of a build context are part of its cache keys, and shared data can be read-only.
+/// File modes are part of the cache keys, and the shared data may be read-only.
 fn copy_project(shared: &Path, project: &Path) {
     fs::create_dir_all(project.join("site")).unwrap();
     fs::set_permissions(project.join("site"), Permissions::from_mode(0o755)).unwrap();
@@ -93,7 +94,7 @@ fn assert_services_run(world: &World) {
     assert!(exec(world, &["shop/web", "ls", "/bin/vi"]).contains("No such file"), "a whiteout was lost");
 }
 
-/// What the host and the backup of the cluster both have.
+/// Asserts the state that the host and the cluster backup have in common.
 fn assert_cluster_state(world: &World, clock: Option<&str>) {
     let mut revisions = column(world, &["history", "shop"], "revision");
     revisions.sort_by_key(Value::as_u64);
@@ -141,7 +142,7 @@ fn service_line(world: &World, service: &str) -> String {
     stack(world, &["services"]).lines().filter(|line| line.contains(service)).collect()
 }
 
-/// Standard output and standard error.
+/// Returns stdout and stderr combined.
 fn exec(world: &World, arguments: &[&str]) -> String {
     let output = stack_command(world, &["exec"]).args(arguments).output().unwrap();
     String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()

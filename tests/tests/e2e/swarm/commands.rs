@@ -8,7 +8,7 @@ use super::{Docker, ask, get, inspect, with_shop, write_shop};
 use crate::cluster;
 use crate::commands::{on_ok, wipe};
 
-/// No registry has the images, and no test waits longer than it must.
+/// No registry has these images, and the short monitor period keeps the tests fast.
 const CREATE: &str = "service create -q --no-resolve-image --init --update-monitor 100ms";
 const UPDATE: &str = "service update -q --no-resolve-image";
 const DEPLOY: &str = "stack deploy -q --resolve-image never --detach=false -c shop.yml shop";
@@ -78,11 +78,11 @@ fn the_swarm_tutorial_works() {
     second.ok("swarm leave");
     manager.shows(nodes, &["node1:Ready:Leader", "node2:Ready:"]);
     second.shows("info -f {{.Swarm.LocalNodeState}}", &["inactive"]);
-    second.refuses(join, "the join token is wrong");
+    second.refuses(join, "the join token is invalid");
     cluster.down();
 }
 
-/// The steps of Docker's "Deploy a stack to a swarm". Each client then goes on with the stack of the other.
+/// The steps of Docker's "Deploy a stack to a swarm". Each client then manages the other's stack.
 #[test]
 fn both_clients_manage_the_same_stack() {
     let cluster = cluster(3, 3, &[]);
@@ -112,12 +112,12 @@ fn both_clients_manage_the_same_stack() {
 }
 
 #[test]
-fn a_change_of_a_service_loses_and_touches_nothing_else() {
+fn changing_a_service_affects_nothing_else() {
     let cluster = with_shop(1, 1);
     let docker = Docker::on(&cluster, "node1");
     let service = |name: &str| get(&docker.socket, &format!("/services/{name}"));
 
-    // The tag moves, and a neighbour is stopped.
+    // The tag is moved, and another service is stopped.
     docker.ok("run --name other busybox:test sh -c 'echo > /other'");
     docker.ok("commit other busybox:test");
     cluster.stack_ok(&["stop", "shop/watcher"]);
@@ -133,7 +133,7 @@ fn a_change_of_a_service_loses_and_touches_nothing_else() {
     let scaled = "events --since 1h --until 0s -f service=shop_web -f event=update --format '{{index .Actor.Attributes \"replicas.new\"}}'";
     docker.shows(scaled, &["3", "2"]);
 
-    // A rollback brings back a secret that the service gave up.
+    // A rollback restores a secret that the service had dropped.
     let _ = cluster.file("template", "{{.Service.Name}}");
     docker.ok("secret create --template-driver golang -l a=1 name template");
     docker.ok(&format!("{CREATE} --name alone --network host --secret name busybox:test sleep 100000"));
@@ -153,7 +153,7 @@ fn a_change_of_a_service_loses_and_touches_nothing_else() {
         if reason.contains("exit code 1") { Ok(()) } else { Err(reason) }
     });
 
-    // A name is free at once. The client waits for the end of a job.
+    // A name can be reused immediately. The client waits for a job to finish.
     docker.ok("service rm alone");
     let job = "service create -q --no-resolve-image";
     docker.ok(&format!(
@@ -182,7 +182,7 @@ fn hosts_change_their_roles_and_keep_their_tasks() {
     });
     two.shows("node ls --format {{.Status}}", &["Ready"; 3]);
 
-    // The founder leaves the cluster to the others, and keeps none of its secrets.
+    // The first controller hands the cluster to the others and keeps none of its secrets.
     two.ok("node demote node1");
     let state = cluster.host_directory("node1").join("state");
     cluster.wait("the end of the log", || {

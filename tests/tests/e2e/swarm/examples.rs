@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use super::{Docker, get, list};
 use crate::cluster;
 
-/// Of the tests of stack files. The CLI itself refuses the others.
+/// Files from the stack file tests. The CLI itself rejects the others.
 const FILES: [&str; 20] = [
     "gitea",
     "home-assistant",
@@ -32,7 +32,7 @@ const FILES: [&str; 20] = [
     "registry",
 ];
 
-/// A second file that replaces the program of each service. `resolved`: the output of `docker stack config`.
+/// An override file that replaces each service's program. `resolved` is the output of `docker stack config`.
 fn stand_ins(resolved: &str) -> (String, usize) {
     let services =
         resolved.lines().skip_while(|line| *line != "services:").skip(1).take_while(|line| line.starts_with(' '));
@@ -52,7 +52,7 @@ fn lacks_a_path(service: &Value) -> bool {
     paths.any(|path| !path.ends_with("docker.sock") && !Path::new(path).exists())
 }
 
-/// As in Swarm, each update gives a service a new version, also one that changes nothing.
+/// As in Swarm, every update gives a service a new version, even if nothing changes.
 fn unstamped(mut services: Value) -> Value {
     for service in services.as_array_mut().expect("a list") {
         (service["Version"], service["UpdatedAt"]) = (Value::Null, Value::Null);
@@ -70,14 +70,14 @@ fn example_files_are_deployed_and_removed() {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/stackfile/tests/files/real");
     for name in FILES {
         let text = std::fs::read_to_string(directory.join(format!("{name}.yml"))).expect("the file");
-        // No test mounts the server of an example, or needs higher limits than its machine has.
+        // Tests must not mount an example's file server or need higher limits than the machine has.
         let text: String = text
             .split_inclusive('\n')
             .filter(|line| !line.contains("driver_opts:") && !line.contains("ulimits: {"))
             .collect();
-        // The stand-in passes no health check.
+        // The stand-in cannot pass a health check.
         let text = text.replace("healthcheck:", "x-healthcheck:");
-        // Required variables get a default, and the CLI takes no boolean as the value of one.
+        // Give required variables a default, and quote booleans, which the CLI does not accept as variable values.
         let _ = cluster.file("app.yml", &text.replace(":?", ":-").replace("_ENABLED: true", "_ENABLED: 'true'"));
         let (second, count) = stand_ins(&docker.ok("stack config -c app.yml"));
         let _ = cluster.file("second.yml", &second);

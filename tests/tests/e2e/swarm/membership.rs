@@ -1,4 +1,4 @@
-//! Hosts that leave a cluster and make another one.
+//! Hosts that leave a cluster and form another one.
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;

@@ -1,4 +1,4 @@
-//! Programs that speak to Docker Swarm, against the sockets of a cluster.
+//! Tests Docker Swarm clients against a cluster's sockets.
 
 mod commands;
 mod examples;
@@ -14,7 +14,7 @@ use std::process::{Command, Output};
 use serde_json::Value;
 use stack_testkit::namespaced::{NamespacedCluster, PATIENCE, text};
 
-/// The Docker CLI of the present release, on one host.
+/// The current Docker CLI on one host.
 struct Docker<'a> {
     cluster: &'a NamespacedCluster,
     socket: String,
@@ -25,7 +25,7 @@ impl<'a> Docker<'a> {
         Self { cluster, socket: cluster.host(host).docker_host.trim_start_matches("unix://").to_owned() }
     }
 
-    /// `line`: arguments as in a shell. The CLI waits for services without a deadline of its own.
+    /// `line` holds shell-style arguments. The CLI has no timeout of its own when it waits for services.
     fn run(&self, line: &str) -> Output {
         let mut command = Command::new("sh");
         command
@@ -62,12 +62,12 @@ impl<'a> Docker<'a> {
     }
 }
 
-/// The status and the body of an answer.
+/// Sends a request and returns the response status and body.
 fn ask(socket: &str, method: &str, path: &str, body: Option<&str>) -> (u16, Value) {
     request(socket, method, &format!("/v1.51{path}"), body.unwrap_or_default())
 }
 
-/// The same for any API.
+/// Like `ask`, for any API.
 fn request(socket: &str, method: &str, path: &str, body: &str) -> (u16, Value) {
     let mut stream = UnixStream::connect(socket).expect("the daemon listens");
     stream.set_read_timeout(Some(PATIENCE)).expect("a timeout");
@@ -145,7 +145,7 @@ fn list(value: &Value) -> &[Value] {
     value.as_array().unwrap_or_else(|| panic!("no list: {value}"))
 }
 
-/// Percent-encodes what a query needs.
+/// Percent-encodes a query value.
 fn encoded(text: &str) -> String {
     text.bytes()
         .map(|byte| if byte.is_ascii_alphanumeric() { char::from(byte).to_string() } else { format!("%{byte:02X}") })

@@ -1,4 +1,4 @@
-//! Damaged requests on the routes of Swarm, and on our own routes for tasks and changes.
+//! Malformed requests on the Swarm routes, and on our own routes for tasks and changes.
 
 use serde_json::{Value, json};
 
@@ -22,7 +22,7 @@ fn collect(value: &Value, place: String, to: &mut Vec<String>) {
     }
 }
 
-/// The document with one value replaced, for each of its values.
+/// All variants of the document with one value replaced.
 fn mutations(good: &Value, others: impl Fn(&Value) -> Vec<Value>) -> Vec<String> {
     let mut places = Vec::new();
     collect(good, String::new(), &mut places);
@@ -38,7 +38,7 @@ fn mutations(good: &Value, others: impl Fn(&Value) -> Vec<Value>) -> Vec<String>
 }
 
 #[test]
-fn damaged_requests_get_a_reason_and_change_nothing() {
+fn malformed_requests_get_a_reason_and_change_nothing() {
     let cluster = with_shop(1, 1);
     let docker = Docker::on(&cluster, "node1");
     let (socket, own) = (&docker.socket, &cluster.host("node1").stackd_socket.display().to_string());
@@ -112,7 +112,7 @@ fn damaged_requests_get_a_reason_and_change_nothing() {
     assert!(wrong.is_empty(), "{wrong:#?}");
     assert_eq!(objects(), before);
 
-    // Odd values of the right type reach the controller, and some are valid. No host runs them.
+    // Odd values of the right type reach the controller, and some are valid. Pause the node so that none of them run.
     docker.ok("node update --availability pause node1");
     let odd = |value: &Value| match value {
         Value::String(_) => vec![json!(""), json!("\u{0}/../ä"), json!("X".repeat(5000))],

@@ -19,7 +19,7 @@ fn docker_py_manages_the_cluster() {
     cluster.down();
 }
 
-/// Mounts for a program of this machine at `/program`, and for its libraries.
+/// Mounts for a local program at `/program` and for its libraries.
 fn mounts(program: &str) -> String {
     let libraries = ["/lib", "/lib64"].into_iter().filter(|path| Path::new(path).exists());
     let mut mounts: Vec<String> = libraries.map(|path| format!("'{path}:{path}:ro'")).collect();
@@ -28,7 +28,7 @@ fn mounts(program: &str) -> String {
     mounts.join(", ")
 }
 
-/// Runs a program of this machine as a task on a controller, with the read-only socket. It listens on port 9000.
+/// Runs a local program as a task on a controller, with the read-only socket. It listens on port 9000.
 fn deploy(cluster: &NamespacedCluster, program: &str, arguments: &str, configuration: &str) {
     let mounts = mounts(&format!("bin/{program}"));
     let _ = cluster.file("program.yml", configuration);
@@ -116,7 +116,7 @@ fn a_task_reaches_the_cluster_by_its_socket() {
         "image: 'busybox:test', command: sleep 100000, volumes: [{}, '/var/run/docker.sock:/var/run/docker.sock']",
         mounts("new/docker")
     );
-    // On a machine with Docker the plain mount means Docker's socket.
+    // On a machine with Docker, the plain mount refers to Docker's socket.
     let full = if Path::new("/var/run/docker.sock").exists() { ", x-stack-docker-socket: read-write" } else { "" };
     let file = format!(
         "name: tool\nservices:\n  full: {{{service}{full}}}\n  reader: {{{service}, x-stack-docker-socket: read-only}}\n"

@@ -5,9 +5,9 @@ use stack_testkit::namespaced::text;
 
 use super::{Docker, ask, encoded, get, list, with_shop};
 
-/// The requests and fields of Traefik's provider for Swarm.
+/// The requests and fields of Traefik's Swarm provider.
 #[test]
-fn of_traefik() {
+fn traefik_requests_work() {
     let cluster = with_shop(1, 1);
     let socket = &Docker::on(&cluster, "node1").socket;
     assert!(get(socket, "/version")["ApiVersion"].is_string());
@@ -40,7 +40,7 @@ fn of_traefik() {
 
 /// The requests and fields of Portainer's agent on a host.
 #[test]
-fn of_portainer() {
+fn portainer_requests_work() {
     let cluster = with_shop(1, 1);
     let socket = &Docker::on(&cluster, "node1").socket;
     let info = get(socket, "/info");
@@ -48,7 +48,7 @@ fn of_portainer() {
     assert_eq!(info["Swarm"]["ControlAvailable"], true);
     let node = get(socket, &format!("/nodes/{}", info["Swarm"]["NodeID"].as_str().expect("an id")));
     assert_eq!(node["ManagerStatus"]["Leader"], true);
-    // It finds its own container by its host name, and the other agents by the name of its service.
+    // It finds its own container by host name, and the other agents by service name.
     let own = cluster.stack_ok(&["exec", "shop/watcher", "hostname"]).trim().to_owned();
     let inspected = get(socket, &format!("/containers/{own}/json"));
     let networks = inspected["NetworkSettings"]["Networks"].as_object().expect("networks");
@@ -66,9 +66,9 @@ fn of_portainer() {
     cluster.down();
 }
 
-/// The requests of swarm-cronjob: it starts a service without tasks when its time has come.
+/// The requests of swarm-cronjob, which starts a scaled-down service on schedule.
 #[test]
-fn of_swarm_cronjob() {
+fn swarm_cronjob_requests_work() {
     let cluster = with_shop(1, 1);
     let socket = &Docker::on(&cluster, "node1").socket;
     let body = json!({
@@ -80,7 +80,7 @@ fn of_swarm_cronjob() {
     });
     let (status, made) = ask(socket, "POST", "/services/create", Some(&body.to_string()));
     assert_eq!(status, 201, "{made}");
-    // It hears of services by events, and finds them by their label.
+    // It learns about services from events, and finds them by label.
     Docker::on(&cluster, "node1").shows("events --since 1h --until 0s -f type=service -f service=nightly --format {{.Action}}:{{.Actor.Attributes.name}}", &["create:nightly"]);
     let labelled = get(socket, &format!("/services?filters={}", encoded(r#"{"label":["swarm.cronjob.enable"]}"#)));
     assert!(list(&labelled).len() == 1 && labelled[0]["UpdatedAt"].is_string(), "{labelled}");
@@ -107,9 +107,9 @@ fn of_swarm_cronjob() {
     cluster.down();
 }
 
-/// Komodo reads with the types of bollard, and runs the CLI for stacks and configs.
+/// Komodo reads with bollard's types, and runs the CLI for stacks and configs.
 #[test]
-fn of_komodo() {
+fn komodo_requests_work() {
     use bollard_stubs::models;
     fn read<T: serde::de::DeserializeOwned>(docker: &Docker<'_>, path: &str) -> T {
         serde_json::from_value(get(&docker.socket, path)).unwrap_or_else(|error| panic!("{path}: {error}"))
@@ -130,7 +130,7 @@ fn of_komodo() {
     assert!(template.container_spec.unwrap().image.unwrap().starts_with("busybox:test@sha256:"));
     assert!(template.restart_policy.unwrap().condition.is_some() && template.runtime.is_some());
 
-    // A service is healthy if the states of its tasks are the desired ones, also for a job that has ended.
+    // A service is healthy if its tasks are in their desired states, including a finished job.
     docker.ok("service create -q --no-resolve-image --mode replicated-job busybox:test true");
     let tasks: Vec<models::Task> = read(&docker, "/tasks");
     assert_eq!(tasks.len(), 4);

@@ -7,7 +7,7 @@ use syn::{Attribute, Meta};
 pub struct Arguments(Vec<(String, String)>);
 
 impl Arguments {
-    /// Of all attributes with this name.
+    /// Collects the arguments of all attributes with this name.
     pub fn of(attributes: &[Attribute], name: &str) -> Self {
         let lists = attributes.iter().filter_map(|attribute| match &attribute.meta {
             Meta::List(list) if list.path.is_ident(name) => Some(split(list.tokens.clone(), ',')),

@@ -125,7 +125,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Aliases are members too, so that a new name is an addition if the former one stays as an alias.
+    /// Aliases are members too, so a rename is an addition if the previous name is kept as an alias.
     fn add_member(&mut self, name: String, settings: &Arguments, prefix: &str, member: &Member) {
         let aliases = settings.all("alias").chain(settings.all("visible_alias"));
         for name in aliases.map(|alias| format!("{prefix}{alias}")).chain([name]) {
@@ -149,7 +149,7 @@ fn explicit_or_derived(explicit: Option<&str>, ident: &Ident) -> String {
     explicit.filter(|name| !name.is_empty()).map_or_else(|| ident.unraw().to_string().to_kebab_case(), str::to_owned)
 }
 
-/// The `Option`s and `Vec`s around a type, and the type within.
+/// The `Option`s and `Vec`s around a type, and the inner type.
 fn unwrap<'a>(sources: &'a Sources, module: &str, rust_type: &Type) -> (Vec<String>, Target<'a>) {
     let Type::Path(path) = rust_type else { return (Vec::new(), Target::Foreign(String::new())) };
     match sources.resolve_path(module, &path.path) {

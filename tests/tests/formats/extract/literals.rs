@@ -7,7 +7,7 @@ use super::attributes::{split, string, strings};
 use super::sources::Sources;
 use crate::schema::{Definition, Member, Schema};
 
-/// A literal with one of these is a name, wherever it stands.
+/// A literal with one of these prefixes is a name, wherever it occurs.
 const PREFIXES: &[&str] = &["/internal/", "/raft/", "STACK_", "STACKD_", "stack.", "stack_", "x-stack-"];
 const SUFFIXES: &[&str] = &[".json", ".redb", ".sock", ".toml"];
 
@@ -23,7 +23,7 @@ pub fn extract(sources: &Sources, schema: &mut Schema) {
     schema.0.insert("literals".to_owned(), names);
 }
 
-/// Replaces `{name}` by `{}`, as the name is that of a Rust variable.
+/// Replaces `{name}` with `{}`, since the name is only a Rust variable.
 pub fn without_placeholder_names(text: &str) -> String {
     let parts = text.split('{').map(|part| part.split_once('}').map_or(part, |(_, rest)| rest));
     Vec::from_iter(parts).join("{}")
@@ -70,7 +70,8 @@ impl Literals<'_> {
         self.expects_name = before;
     }
 
-    /// A single text, also as in `TableDefinition::new("name")`, is a name. Lists are tables of the kernel or of other programs.
+    /// A single string, including one in `TableDefinition::new("name")`, is a name. Lists are tables defined by the
+    /// kernel or other programs.
     fn visit_constant(&mut self, value: &syn::Expr) {
         match value {
             syn::Expr::Lit(_) | syn::Expr::Unary(_) => self.expecting_name(value),

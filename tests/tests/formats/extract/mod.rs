@@ -1,5 +1,5 @@
-//! Derives the schema from the sources. Unlike samples, that reaches private types, every variant, and released commits without a
-//! build. Syntax that it does not know is an error, so nothing is left out silently.
+//! Derives the schema from the sources. Unlike samples, this covers private types, every variant, and released commits
+//! without building them. Unknown syntax is an error, so nothing is silently skipped.
 
 mod attributes;
 mod command_line;

@@ -129,7 +129,7 @@ impl Scope<'_> {
         }
         match item {
             Item::Type(alias) => Some(self.shape(&alias.ty)),
-            // Implementations by hand write strings, which `encodings.rs` pins.
+            // Manual implementations serialize as strings, which `encodings.rs` pins.
             _ if directions(attributes(item)).is_empty() => Some("string".to_owned()),
             Item::Struct(item) if serde.has("transparent") || !matches!(item.fields, Fields::Named(_)) => {
                 Some(self.tuple(&item.fields))

@@ -14,7 +14,7 @@ use super::attributes::{Arguments, derives};
 const EXCLUDED_CRATES: [&str; 7] =
     ["buildkit", "docker-api", "base2histogram", "differential", "test-runner", "testenv", "testkit"];
 
-/// The exception: what this file serializes is stored in the records of containers.
+/// The exception: types serialized by this file are stored in container records.
 const STORED_DOCKER_TYPES: &str = "src/decode/create.rs";
 
 /// Modules by path, such as `model::spec`.
@@ -23,15 +23,15 @@ pub struct Sources(pub BTreeMap<String, Module>);
 
 #[derive(Default)]
 pub struct Module {
-    /// Without inner modules.
+    /// Excludes inner modules.
     pub items: Vec<Item>,
-    /// It stands for the body of a function, whose items are also part of that function in the parent.
+    /// Whether it represents a function body, whose items are also part of that function in the parent.
     pub is_block: bool,
     imports: BTreeMap<String, Vec<String>>,
     globs: Vec<Vec<String>>,
 }
 
-/// What a path names.
+/// What a path resolves to.
 pub enum Target<'a> {
     Module(String),
     /// A struct, an enum, an alias, or the macro call that declares the type.
@@ -39,7 +39,7 @@ pub enum Target<'a> {
         module: &'a str,
         item: &'a Item,
     },
-    /// The name of something outside of the workspace.
+    /// A name from outside the workspace.
     Foreign(String),
 }
 
@@ -178,7 +178,7 @@ fn declares(item: &Item, name: &str) -> bool {
         Item::Struct(item) => item.ident == name,
         Item::Enum(item) => item.ident == name,
         Item::Type(item) => item.ident == name,
-        // Our macros for ids and names take the name of the type first.
+        // Our id and name macros take the type name as their first argument.
         Item::Macro(call) if call.ident.is_none() => {
             let first = call.mac.tokens.clone().into_iter().find(|token| matches!(token, TokenTree::Ident(_)));
             first.is_some_and(|first| first.to_string() == name)
