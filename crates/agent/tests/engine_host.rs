@@ -128,8 +128,3 @@ fn the_engine_conforms() {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").expect("mounts");
     assert!(!mounts.contains(place.path().to_str().expect("UTF-8")), "mounts are left: {mounts}");
 }
-
-#[test]
-fn stack_files_accept_the_log_drivers_that_hosts_support() {
-    assert_eq!(stack_stackfile::LOG_DRIVERS, stack_engine::logs::DRIVERS);
-}

@@ -16,6 +16,7 @@ pub use container::{
 };
 pub use network::{NetworkAttachment, NetworkSpec, PublishMode, PublishedPort};
 pub use stack_oci::container::LOG_DRIVERS;
+pub use stack_oci::linux::{CAPABILITIES, SIGNALS, ULIMITS};
 pub use stack_oci::{DeviceMapping, Protocol, Ulimit};
 
 use crate::files::{FileKind, SharedFile};

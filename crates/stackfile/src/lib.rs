@@ -40,12 +40,12 @@ pub use code::{Code, codes_page, explain};
 pub use config::{Canonical, CanonicalOptions, Variable, canonical};
 pub use diagnostic::{Diagnostic, Location, Severity, did_you_mean};
 pub use docker_stack::docker_stack;
-pub use lower::LOG_DRIVERS;
 pub use lower::build::{Build, Dockerfile, NamedSource};
 pub use reference::{ReferenceEntry, Treatment, json_schema, reference, reference_page};
 pub use relative::MountedPath;
 pub use render::{render, render_all, sarif};
 pub use source::{Environment, FileError, Files, Found, FoundFile, NoFiles, Source, SourceFile};
+pub use stack_model::spec::LOG_DRIVERS;
 pub use template::TemplateError;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -172,7 +172,10 @@ impl Stage {
                     // The host may still be restarting.
                     _ if began.elapsed() < PATIENCE => tokio::time::sleep(Duration::from_millis(100)).await,
                     _ => {
-                        return Err(Failure::new(ExitCode::Failed, format!("http://{address}:8080/ is not responding")));
+                        return Err(Failure::new(
+                            ExitCode::Failed,
+                            format!("http://{address}:8080/ is not responding"),
+                        ));
                     }
                 }
             }

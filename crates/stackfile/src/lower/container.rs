@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
-use stack_model::spec::{ContainerSpec, Healthcheck, Image, Logging, PullPolicy, Ulimit};
-
 use stack_model::FileKind;
+use stack_model::spec::{
+    ContainerSpec, Healthcheck, Image, LOG_DRIVERS, Logging, PullPolicy, SIGNALS, ULIMITS, Ulimit,
+};
+use stack_model::validation::rules;
 
 use super::Context;
 use super::devices;
@@ -14,7 +16,7 @@ use super::isolation;
 use super::lifecycle;
 use super::limits;
 use super::mounts;
-use super::read::Fields;
+use super::read::{Fields, violation};
 use super::service::not_allowed;
 use super::templates;
 use crate::code::Code;
@@ -75,7 +77,12 @@ pub(super) fn container(fields: &Fields<'_>, context: &Context<'_>, journal: &mu
         sysctls: fields.pairs("sysctls", journal),
         shm_size: fields.size("shm_size", journal).filter(|size| *size > 0),
         oom_score_adj: fields
-            .integer("oom_score_adj", -1000, 1000, journal)
+            .integer(
+                "oom_score_adj",
+                (*rules::OOM_SCORE_RANGE.start()).into(),
+                (*rules::OOM_SCORE_RANGE.end()).into(),
+                journal,
+            )
             .and_then(|value| i32::try_from(value).ok()),
         network_mode,
         pid_mode: isolation::namespace(fields, "pid", journal),
@@ -299,7 +306,7 @@ pub(super) fn extra_hosts(fields: &Fields<'_>, journal: &mut Journal) -> Vec<(St
                 )
                 .hint("write `NAME=ADDRESS`, such as `\"db=192.0.2.7\"`"),
             );
-        } else if address == "host-gateway" || address.parse::<IpAddr>().is_ok() {
+        } else if rules::host_address(address).is_ok() {
             hosts.push((name.to_owned(), address.to_owned()));
         } else {
             journal.push(
@@ -337,13 +344,6 @@ fn addresses(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Vec<IpAdd
     addresses
 }
 
-/// The valid stop signals (`signal(7)`).
-const SIGNALS: [&str; 31] = [
-    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2", "PIPE", "ALRM", "TERM",
-    "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG", "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO",
-    "PWR", "SYS",
-];
-
 fn signal(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
     let node = fields.given("stop_signal")?;
     let text = fields.text("stop_signal", journal)?;
@@ -357,8 +357,7 @@ fn signal(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
     }
     let upper = text.to_ascii_uppercase();
     let name = upper.strip_prefix("SIG").unwrap_or(&upper);
-    let real_time = name.starts_with("RTMIN") || name.starts_with("RTMAX");
-    if SIGNALS.contains(&name) || real_time {
+    if rules::signal(&text).is_ok() {
         return Some(format!("SIG{name}"));
     }
     not_allowed(node, &fields.path.key("stop_signal"), &["SIGTERM", "SIGINT", "SIGQUIT", "SIGUSR1", "SIGHUP"], journal);
@@ -428,76 +427,31 @@ fn healthcheck(fields: &Fields<'_>, journal: &mut Journal) -> Option<Healthcheck
 /// Parses device cgroup rules such as `c 10:* rwm`.
 fn device_rules(fields: &Fields<'_>, journal: &mut Journal) -> Vec<String> {
     let list = fields.path.key("device_cgroup_rules");
-    let mut rules = Vec::new();
+    let mut valid = Vec::new();
     for (index, node) in fields.items("device_cgroup_rules").iter().enumerate() {
         let text = node.as_text().unwrap_or_default();
-        if is_device_rule(text) {
-            rules.push(text.to_owned());
-            continue;
+        match rules::device_cgroup_rule(text) {
+            Ok(()) => valid.push(text.to_owned()),
+            Err(rule) => journal.push(violation(Code::BadDevice, node, &list.index(index), rule)),
         }
-        journal.push(
-            Problem::new(
-                Code::BadDevice,
-                node.place,
-                &list.index(index),
-                format!("{} is not a valid device cgroup rule", node.quoted()),
-            )
-            .hint(
-                "write `c 10:200 rwm`: `a`, `b` or `c`, the major and minor numbers or `*`, and any of `r`, `w` \
-                 and `m`",
-            ),
-        );
     }
-    rules
+    valid
 }
-
-fn is_device_rule(text: &str) -> bool {
-    let mut words = text.split(' ');
-    let (Some("a" | "b" | "c"), Some(numbers), Some(access), None) =
-        (words.next(), words.next(), words.next(), words.next())
-    else {
-        return false;
-    };
-    let number = |text: &str| text == "*" || text.parse::<u32>().is_ok();
-    numbers.split_once(':').is_some_and(|(major, minor)| number(major) && number(minor))
-        && !access.is_empty()
-        && access.chars().all(|letter| matches!(letter, 'r' | 'w' | 'm'))
-}
-
-/// The Linux resource limits (`getrlimit(2)`).
-const LIMITS: [&str; 16] = [
-    "as",
-    "core",
-    "cpu",
-    "data",
-    "fsize",
-    "locks",
-    "memlock",
-    "msgqueue",
-    "nice",
-    "nofile",
-    "nproc",
-    "rss",
-    "rtprio",
-    "rttime",
-    "sigpending",
-    "stack",
-];
 
 pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String, Ulimit> {
     let mut limits = BTreeMap::new();
     for (name, entry) in fields.mapping.into_iter().flatten() {
         let path = fields.path.key(name);
-        if !LIMITS.contains(&name.as_str()) {
+        if rules::ulimit_name(name).is_err() {
             let problem = Problem::new(
                 Code::NotAllowed,
                 entry.key_place,
                 &path,
                 format!("`{}` is not a known ulimit", crate::tree::shortened(name)),
             );
-            journal.push(match crate::diagnostic::did_you_mean(name, LIMITS) {
+            journal.push(match crate::diagnostic::did_you_mean(name, ULIMITS) {
                 Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
-                None => problem.hint(format!("valid ulimits are `{}`", LIMITS.join("`, `"))),
+                None => problem.hint(format!("valid ulimits are `{}`", ULIMITS.join("`, `"))),
             });
             continue;
         }
@@ -524,7 +478,7 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
             }
             continue;
         };
-        if hard != -1 && (soft == -1 || soft > hard) {
+        if rules::ulimit(Ulimit { soft, hard }).is_err() {
             journal.push(
                 Problem::new(Code::Conflict, entry.node.place, &path, "the soft limit is above the hard limit")
                     .hint("raise `hard` or lower `soft`"),
@@ -536,8 +490,6 @@ pub(super) fn ulimits(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<St
     limits
 }
 
-/// The log drivers that hosts support.
-pub const LOG_DRIVERS: [&str; 7] = ["fluentd", "gelf", "journald", "json-file", "local", "none", "syslog"];
 /// Log drivers that Docker supports, some as plugins, but hosts do not.
 const DRIVERS_ELSEWHERE: [&str; 6] = ["awslogs", "etwlogs", "gcplogs", "logentries", "loki", "splunk"];
 
@@ -563,7 +515,7 @@ fn logging(fields: &Fields<'_>, journal: &mut Journal) -> Logging {
         );
         return Logging::default();
     }
-    if !LOG_DRIVERS.contains(&name) && !name.is_empty() {
+    if rules::log_driver(name).is_err() {
         not_allowed(node, &path, &LOG_DRIVERS, journal);
     }
     Logging { driver, options }

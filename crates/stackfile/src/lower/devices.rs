@@ -47,7 +47,7 @@ pub(super) fn devices(fields: &Fields<'_>, journal: &mut Journal) -> (Vec<Device
             );
             continue;
         }
-        let known = !permissions.is_empty() && permissions.chars().all(|letter| matches!(letter, 'r' | 'w' | 'm'));
+        let known = stack_model::validation::rules::device_permissions(&permissions).is_ok();
         if !known {
             journal.push(
                 Problem::new(

@@ -1,59 +1,15 @@
 //! Pure. Namespaces, capabilities, security options.
 
 use stack_model::spec::{
-    AppArmorProfile, NamespaceMode, NetworkMode, SeccompProfile, SelinuxOptions, UserNamespaceMode,
+    AppArmorProfile, CAPABILITIES, NamespaceMode, NetworkMode, SeccompProfile, SelinuxOptions, UserNamespaceMode,
 };
+use stack_model::validation::rules;
 
 use super::Context;
-use super::read::Fields;
+use super::read::{Fields, violation};
 use super::service::not_allowed;
 use crate::code::Code;
 use crate::diagnostic::{Journal, Problem};
-
-/// The Linux capabilities (`capabilities(7)`), without the `CAP_` prefix.
-const CAPABILITIES: [&str; 41] = [
-    "AUDIT_CONTROL",
-    "AUDIT_READ",
-    "AUDIT_WRITE",
-    "BLOCK_SUSPEND",
-    "BPF",
-    "CHECKPOINT_RESTORE",
-    "CHOWN",
-    "DAC_OVERRIDE",
-    "DAC_READ_SEARCH",
-    "FOWNER",
-    "FSETID",
-    "IPC_LOCK",
-    "IPC_OWNER",
-    "KILL",
-    "LEASE",
-    "LINUX_IMMUTABLE",
-    "MAC_ADMIN",
-    "MAC_OVERRIDE",
-    "MKNOD",
-    "NET_ADMIN",
-    "NET_BIND_SERVICE",
-    "NET_BROADCAST",
-    "NET_RAW",
-    "PERFMON",
-    "SETFCAP",
-    "SETGID",
-    "SETPCAP",
-    "SETUID",
-    "SYSLOG",
-    "SYS_ADMIN",
-    "SYS_BOOT",
-    "SYS_CHROOT",
-    "SYS_MODULE",
-    "SYS_NICE",
-    "SYS_PACCT",
-    "SYS_PTRACE",
-    "SYS_RAWIO",
-    "SYS_RESOURCE",
-    "SYS_TIME",
-    "SYS_TTY_CONFIG",
-    "WAKE_ALARM",
-];
 
 pub(super) fn capabilities(fields: &Fields<'_>, key: &str, journal: &mut Journal) -> Vec<String> {
     let list = fields.path.key(key);
@@ -61,20 +17,15 @@ pub(super) fn capabilities(fields: &Fields<'_>, key: &str, journal: &mut Journal
     for (index, node) in fields.items(key).iter().enumerate() {
         let upper = node.as_text().unwrap_or_default().to_ascii_uppercase();
         let name = upper.strip_prefix("CAP_").unwrap_or(&upper);
-        if name == "ALL" || CAPABILITIES.contains(&name) {
+        let Err(rule) = rules::capability(&upper) else {
             names.push(name.to_owned());
             continue;
-        }
-        let problem = Problem::new(
-            Code::NotAllowed,
-            node.place,
-            &list.index(index),
-            format!("{} is not a capability", node.quoted()),
-        );
+        };
+        let problem = violation(Code::NotAllowed, node, &list.index(index), rule);
         let meant = crate::diagnostic::did_you_mean(name, CAPABILITIES).filter(|_| !node.interpolated);
         journal.push(match meant {
             Some(meant) => problem.hint(format!("did you mean `{meant}`?")),
-            None => problem.hint("write `ALL` or the name of a capability, such as `NET_ADMIN`"),
+            None => problem,
         });
     }
     names

@@ -1,6 +1,7 @@
 //! Pure. Limits and weights that only the container's host uses, not the planner.
 
 use stack_model::limits::{BlockDeviceLimit, BlockDeviceWeight, BlockLimitKind, FineLimits};
+use stack_model::validation::rules;
 
 use super::read::Fields;
 use crate::code::Code;
@@ -31,24 +32,8 @@ pub(super) fn limits(fields: &Fields<'_>, journal: &mut Journal) -> FineLimits {
 /// Parses a CPU list such as `0-2,5`.
 fn cpuset(fields: &Fields<'_>, journal: &mut Journal) -> Option<String> {
     let text = fields.text("cpuset", journal).filter(|text| !text.is_empty())?;
-    let number = |text: &str| text.parse::<u32>().ok().filter(|number| *number < 65_536);
-    let fits = text.split(',').all(|part| match part.split_once('-') {
-        Some((first, last)) => number(first).zip(number(last)).is_some_and(|(first, last)| first <= last),
-        None => number(part).is_some(),
-    });
-    if fits {
-        return Some(text);
-    }
-    let node = fields.node("cpuset")?;
-    journal.push(
-        Problem::new(
-            Code::BadValue,
-            node.place,
-            &fields.path.key("cpuset"),
-            format!("{} is not a valid CPU set", node.quoted()),
-        )
-        .hint("write numbers and ranges, such as `0-2,5`"),
-    );
+    let Err(rule) = rules::cpuset(&text) else { return Some(text) };
+    journal.push(super::read::violation(Code::BadValue, fields.node("cpuset")?, &fields.path.key("cpuset"), rule));
     None
 }
 

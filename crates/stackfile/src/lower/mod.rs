@@ -21,13 +21,13 @@ use std::collections::BTreeMap;
 
 use ipnet::IpNet;
 use stack_model::spec::{NetworkAttachment, NetworkSpec, PublishMode, ServiceSpec, VolumeSpec};
+use stack_model::validation::{Violation, rules, validate};
 use stack_model::{FileContents, FileKind, ServiceName, StackName, StackSpec};
 
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Problem, did_you_mean};
 use crate::schema::resources::VOLUME_OF_ITS_HOST;
 use crate::tree::{Entry, Node};
-pub use container::LOG_DRIVERS;
 use read::Fields;
 use service::TakenPorts;
 
@@ -100,7 +100,20 @@ pub(crate) fn lower(
     advice::advise(&spec, &top, journal);
     backups::advise(&spec, &top, journal);
     standby::check(&spec, &top, journal);
+    if !journal.has_errors() {
+        validate(&spec).iter().for_each(|violation| report(violation, &top, journal));
+    }
     Some((spec, contents))
+}
+
+/// Reports what a controller would reject. Most rules were applied earlier, at the exact position of the value; here only the key
+/// is known.
+fn report(violation: &Violation, top: &Fields<'_>, journal: &mut Journal) {
+    let section = top.fields(violation.section);
+    let item = section.fields(&violation.name);
+    let key = violation.key.split('.').next().unwrap_or_default();
+    let problem = Problem::new(Code::BadValue, item.key_place(key), &item.path.key(key), violation.to_string());
+    journal.push(problem.hint(violation.rule.hint));
 }
 
 /// Turns `links: [db:store]` into aliases on the linked service's networks. Its own name already resolves there.
@@ -313,20 +326,11 @@ fn network_options(fields: &Fields<'_>, journal: &mut Journal) -> Option<u32> {
         other_option(key, entry, &options.path.key(key), journal);
     }
     let mtu: Option<u32> = options.parsed(MTU_OPTION, "a number of bytes such as `1450`", journal);
-    let fits = mtu.is_none_or(|mtu| (1280..=65_535).contains(&mtu));
-    if !fits {
-        let node = options.node(MTU_OPTION);
-        journal.push(
-            Problem::new(
-                Code::OutOfRange,
-                node.map_or(options.place, |node| node.place),
-                &options.path.key(MTU_OPTION),
-                format!("{} is out of range", node.map(Node::quoted).unwrap_or_default()),
-            )
-            .hint("the MTU must be from 1280 to 65535 bytes; the default is the largest that the hosts support"),
-        );
+    if let Err(rule) = rules::mtu(mtu?) {
+        journal.push(read::violation(Code::OutOfRange, options.node(MTU_OPTION)?, &options.path.key(MTU_OPTION), rule));
+        return None;
     }
-    mtu.filter(|_| fits)
+    mtu
 }
 
 /// Parses the subnets, at most one per address family.
@@ -393,7 +397,7 @@ fn volume(fields: &Fields<'_>, journal: &mut Journal) -> VolumeSpec {
     };
     let driver = fields.text("driver", journal).filter(|driver| !driver.is_empty());
     if let Some(driver) = driver.as_deref()
-        && driver != "local"
+        && rules::volume_driver(driver).is_err()
     {
         let hint = match did_you_mean(driver, ["local"]) {
             Some(meant) => format!("did you mean `{meant}`?"),
@@ -416,13 +420,12 @@ fn volume(fields: &Fields<'_>, journal: &mut Journal) -> VolumeSpec {
 
 /// Parses the mount options of Docker's `local` driver, which replace the default host directory.
 fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String, String> {
-    const KNOWN: [&str; 3] = ["type", "device", "o"];
     let options = fields.pairs("driver_opts", journal);
     let written = fields.fields("driver_opts");
     let mut refuse = |key: &str, code: Code, problem: String, hint: String| {
         journal.push(Problem::new(code, written.key_place(key), &written.path.key(key), problem).hint(hint));
     };
-    for key in options.keys().filter(|key| !KNOWN.contains(&key.as_str())) {
+    for key in options.keys().filter(|key| !rules::VOLUME_OPTIONS.contains(&key.as_str())) {
         let named = crate::tree::shortened(key);
         match key.as_str() {
             "size" => refuse(
@@ -435,7 +438,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
                 key,
                 Code::NotAllowed,
                 format!("`{named}` is not a valid volume option"),
-                did_you_mean(key, KNOWN).map_or_else(
+                did_you_mean(key, rules::VOLUME_OPTIONS).map_or_else(
                     || "valid options are `type`, `device` and `o`, as in mount(8)".to_owned(),
                     |meant| format!("did you mean `{meant}`?"),
                 ),
@@ -448,7 +451,7 @@ fn volume_options(fields: &Fields<'_>, journal: &mut Journal) -> BTreeMap<String
     let text = |key: &str| options.get(key).map_or("", String::as_str);
     let binds = text("o").split(',').any(|word| matches!(word, "bind" | "rbind"));
     for key in if binds { &["device"][..] } else { &["type", "device"][..] } {
-        if text(key).is_empty() && options.keys().any(|key| KNOWN.contains(&key.as_str())) {
+        if text(key).is_empty() && options.keys().any(|key| rules::VOLUME_OPTIONS.contains(&key.as_str())) {
             refuse(
                 key,
                 Code::MissingKey,

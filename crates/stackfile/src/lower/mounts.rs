@@ -172,7 +172,7 @@ fn bind(fields: &Fields<'_>, context: &Context<'_>, journal: &mut Journal) -> Op
         );
     }
     let propagation = options.text("propagation", journal).filter(|propagation| !propagation.is_empty());
-    let known = ["private", "rprivate", "shared", "rshared", "slave", "rslave"];
+    let known = stack_model::validation::rules::PROPAGATIONS;
     if let (Some(propagation), Some(node)) = (&propagation, options.node("propagation"))
         && !known.contains(&propagation.as_str())
     {

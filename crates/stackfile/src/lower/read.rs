@@ -1,13 +1,14 @@
 //! Pure. Converts values of a canonical tree to Rust types, with diagnostics.
 
 use stack_model::Milliseconds;
+use stack_model::validation::rules::Rule;
+use stack_units::duration;
 
 use crate::code::Code;
 use crate::diagnostic::{Journal, Path, Place, Problem};
 use crate::schema::check::{as_boolean, as_integer, as_number};
 use crate::short::bytes;
 use crate::tree::{Mapping, Node, Value};
-use stack_units::duration;
 
 /// A mapping that is being read, with its path and the journal.
 pub(crate) struct Fields<'a> {
@@ -215,6 +216,11 @@ pub(crate) fn text(node: &Node, path: &Path<'_>, journal: &mut Journal) -> Optio
         Some(_) => {}
     }
     value
+}
+
+/// The diagnostic for a value that breaks a rule of the shared validation.
+pub(crate) fn violation(code: Code, node: &Node, path: &Path<'_>, rule: Rule) -> Problem {
+    Problem::new(code, node.place, path, format!("{} {}", node.quoted(), rule.problem)).hint(rule.hint)
 }
 
 fn wrong(node: &Node, path: &Path<'_>, expected: &str, journal: &mut Journal) {

@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use stack_model::constraint::ATTRIBUTES;
 use stack_model::spec::{
     Constraint, EndpointMode, FailureAction, NetworkAttachment, NetworkMode, Placement, Protocol, PublishMode,
     PublishedPort, Resources, RestartCondition, RestartPolicy, ServiceMode, ServiceSpec, UpdateOrder, UpdatePolicy,
 };
+use stack_model::swarm::oci_architecture;
+use stack_model::validation::rules;
 
 use super::Context;
 use super::container;
@@ -211,29 +214,20 @@ fn job(
     }
 }
 
-/// The attributes that constraints can test.
-const ATTRIBUTES: [&str; 6] =
-    ["node.id", "node.hostname", "node.ip", "node.role", "node.platform.os", "node.platform.arch"];
-
 fn placement(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -> Placement {
     let mut constraints = Vec::new();
     let list = fields.path.key("constraints");
     for (index, node) in fields.items("constraints").iter().enumerate() {
         let path = list.index(index);
         let Some(text) = read::text(node, &path, journal) else { continue };
-        match constraint(&text) {
-            Some(constraint) => constraints.push(constraint),
-            None => {
-                let problem = Problem::new(
-                    Code::BadConstraint,
-                    node.place,
-                    &path,
-                    format!("{} is not a placement constraint", node.quoted()),
-                );
+        match text.parse() {
+            Ok(constraint) => constraints.push(constraint),
+            Err(rule) => {
+                let problem = read::violation(Code::BadConstraint, node, &path, rule);
                 let attribute = text.split(['=', '!']).next().unwrap_or_default().trim().to_owned();
                 journal.push(match did_you_mean(&attribute, ATTRIBUTES).filter(|_| !node.interpolated) {
                     Some(meant) if meant != attribute => problem.hint(format!("did you mean `{meant}`?")),
-                    _ => problem.hint("write `node.labels.disk == ssd` or `node.hostname != db1`"),
+                    _ => problem,
                 });
             }
         }
@@ -259,74 +253,18 @@ fn placement(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
     for (index, node) in fields.items("preferences").iter().enumerate() {
         let preference = Fields::new(node, preferences.index(index));
         if let Some(attribute) = preference.text("spread", journal) {
-            if is_attribute(&attribute) {
-                spread.push(attribute);
-            } else {
-                let node = preference.node("spread").unwrap_or(node);
-                journal.push(
-                    Problem::new(
-                        Code::BadConstraint,
-                        node.place,
-                        &preference.path.key("spread"),
-                        format!("{} is not a node attribute", node.quoted()),
-                    )
-                    .hint("write `node.labels.zone`, with a label that the hosts have"),
-                );
+            match rules::node_attribute(&attribute) {
+                Ok(()) => spread.push(attribute),
+                Err(rule) => {
+                    let node = preference.node("spread").unwrap_or(node);
+                    journal.push(read::violation(Code::BadConstraint, node, &preference.path.key("spread"), rule));
+                }
             }
         }
     }
     // 0 means unlimited, as in Swarm.
     let max = fields.count("max_replicas_per_node", journal).filter(|most| *most > 0);
     Placement { constraints, spread, max_replicas_per_node: max, platforms: Vec::new() }
-}
-
-fn is_attribute(text: &str) -> bool {
-    ATTRIBUTES.contains(&text)
-        || ["node.labels.", "engine.labels."].iter().any(|prefix| {
-            text.strip_prefix(prefix).is_some_and(|key| !key.is_empty() && !key.contains(char::is_whitespace))
-        })
-}
-
-/// Normalizes an attribute name. As in Swarm, it is case-insensitive except for label keys.
-fn attribute_name(text: &str) -> String {
-    let lower = text.to_ascii_lowercase();
-    let label = ["node.labels.", "engine.labels."].into_iter().find(|prefix| lower.starts_with(prefix));
-    match label {
-        Some(prefix) => format!("{prefix}{}", &text[prefix.len()..]),
-        None => lower,
-    }
-}
-
-fn constraint(text: &str) -> Option<Constraint> {
-    let at = text.find(['=', '!'])?;
-    let (attribute, rest) = text.split_at(at);
-    let (equal, value) = match (rest.strip_prefix("=="), rest.strip_prefix("!=")) {
-        (Some(value), _) => (true, value),
-        (_, Some(value)) => (false, value),
-        _ => return None,
-    };
-    let (attribute, value) = (&*attribute_name(attribute.trim()), value.trim());
-    if !is_attribute(attribute) || value.is_empty() || value.contains(['=', '!']) {
-        return None;
-    }
-    let lower = value.to_ascii_lowercase();
-    // Accept Swarm's synonyms.
-    let value = match (attribute, lower.as_str()) {
-        ("node.role", "manager") => "controller",
-        ("node.platform.arch", arch) => architecture(arch),
-        _ => value,
-    };
-    Some(Constraint { attribute: attribute.to_owned(), equal, value: value.to_owned() })
-}
-
-/// Maps a kernel architecture name to its OCI name.
-fn architecture(name: &str) -> &str {
-    match name {
-        "x86_64" | "x86-64" => "amd64",
-        "aarch64" | "armv8" => "arm64",
-        "i386" | "i686" => "386",
-        other => other,
-    }
 }
 
 fn platform(text: &str) -> Option<Vec<Constraint>> {
@@ -337,7 +275,7 @@ fn platform(text: &str) -> Option<Vec<Constraint>> {
         if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
             return None;
         }
-        constraints.push(equal("node.platform.arch", architecture(name)));
+        constraints.push(equal("node.platform.arch", oci_architecture(name)));
     }
     Some(constraints)
 }
@@ -345,9 +283,6 @@ fn platform(text: &str) -> Option<Vec<Constraint>> {
 fn equal(attribute: &str, value: &str) -> Constraint {
     Constraint { attribute: attribute.to_owned(), equal: true, value: value.to_owned() }
 }
-
-/// Docker's minimum memory limit, in bytes.
-const LEAST_MEMORY: u64 = 6 * 1024 * 1024;
 
 fn resources(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -> Resources {
     let limits = fields.fields("limits");
@@ -364,7 +299,7 @@ fn resources(service: &Fields<'_>, fields: &Fields<'_>, journal: &mut Journal) -
         journal,
     )
     .filter(|bytes| *bytes > 0);
-    if memory.is_some_and(|bytes| bytes < LEAST_MEMORY) {
+    if memory.is_some_and(|bytes| rules::memory_limit(bytes).is_err()) {
         let (holder, key) = if limits.node("memory").is_some() { (&limits, "memory") } else { (service, "mem_limit") };
         journal.push(
             Problem::new(
@@ -785,17 +720,8 @@ fn interface_name(
     let key = "interface_name";
     let name = attachment.text(key, journal).filter(|name| !name.is_empty())?;
     let node = attachment.node(key)?;
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-    if name.len() > 15 || !name.bytes().all(plain) || matches!(name.as_str(), "lo" | "." | ".." | "all" | "default") {
-        journal.push(
-            Problem::new(
-                Code::BadValue,
-                node.place,
-                &attachment.path.key(key),
-                format!("{} is not a valid interface name", node.quoted()),
-            )
-            .hint("write at most 15 letters, digits, `-`, `_` and `.`, such as `eth5`; `lo` is reserved"),
-        );
+    if let Err(rule) = rules::interface_name(&name) {
+        journal.push(read::violation(Code::BadValue, node, &attachment.path.key(key), rule));
         return None;
     }
     if let Some((other, _)) = others.iter().find(|(_, other)| other.interface_name.as_ref() == Some(&name)) {

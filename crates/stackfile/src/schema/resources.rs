@@ -1,13 +1,12 @@
 //! Pure. The top-level keys of a stack file, and those of networks, volumes, configs, secrets, models and includes.
 
 use super::Shape::{self, Boolean, Entries, Integer, List, Named, Null, Object as Mapping, Text};
-use super::Support::{Applied, Noted, Refused};
+use super::Support::{Applied, Refused};
 use super::service::{HOOK, MODELS, SERVICE};
 use super::{DRIVER_OPTIONS, LIST_OR_MAPPING, Object, TEXT_OR_LIST, field};
 
 const SECRET_DRIVER: Support =
     Refused("the cluster stores its secrets itself", "use `file`, `environment` or `external: true`");
-const NETWORK_LABELS_NOTE: &str = "network labels are not stored";
 /// The hint for volume settings that need more than a host directory.
 pub(crate) const VOLUME_OF_ITS_HOST: &str = "omit it: a volume is a directory on its host; mount other storage on the hosts and give its absolute path \
      (`/mnt/data:/data`)";
@@ -88,7 +87,7 @@ static NETWORK: Object = Object {
         ),
         field("enable_ipv6", Boolean, Applied, "IPv6 addresses"),
         field("attachable", Boolean, Applied, "Allow standalone containers to attach, as with `docker run --network`"),
-        field("labels", LIST_OR_MAPPING, Noted(NETWORK_LABELS_NOTE), "Labels of the network"),
+        field("labels", LIST_OR_MAPPING, Applied, "Labels of the network"),
     ],
 };
 
