@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use stack_api::error::full_text;
 use stack_api::session::CopiesNews;
-use stack_engine::image::{ImageStore, UPLOAD_PIN};
+use stack_images::{ImageStore, UPLOAD_PIN};
 use stack_model::{Digest, ManifestSummary};
 use tokio_util::sync::CancellationToken;
 

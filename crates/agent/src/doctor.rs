@@ -18,9 +18,9 @@ use nix::sys::time::TimeVal;
 use stack_api::error::full_text;
 use stack_api::examination::{ExamineRequest, Finding, Heard, HostExamination, Reached, Verdict};
 use stack_engine::Engine;
-use stack_engine::encryption::{Implementation, PeerState, Slot, Tunnels, Unable};
-use stack_engine::overlay::{DEFAULT_PORT, OVERHEAD_IPV4, OVERHEAD_IPV6, PROBE_MAGIC};
 use stack_model::NodeId;
+use stack_network::encryption::{Implementation, PeerState, Slot, Tunnels, Unable};
+use stack_network::overlay::{DEFAULT_PORT, OVERHEAD_IPV4, OVERHEAD_IPV6, PROBE_MAGIC};
 
 use crate::doctor_networks;
 use crate::networks::HostNetworks;
@@ -393,7 +393,7 @@ fn files() -> Finding {
 
 #[cfg(test)]
 mod tests {
-    use stack_engine::encryption::PublicKey;
+    use stack_network::encryption::PublicKey;
 
     use super::*;
 

@@ -14,10 +14,10 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use stack_api::clock::now;
-use stack_engine::encryption::{
+use stack_model::{NodeEncryption, NodeId, Timestamp, TunnelKey};
+use stack_network::encryption::{
     Encryption, OVERHEAD_IPV4, OVERHEAD_IPV6, OwnKey, Peer, PrivateKey, PublicKey, Slot, Unable,
 };
-use stack_model::{NodeEncryption, NodeId, Timestamp, TunnelKey};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use ipnet::IpNet;
-use stack_engine::network::{GrantError, NetworkEndpoint, OverlayAccess, OverlayGrant};
 use stack_model::{GuestAnswer, GuestWishes, Wish};
+use stack_network::{GrantError, NetworkEndpoint, OverlayAccess, OverlayGrant};
 use tokio::sync::watch;
 
 use crate::networks::Networks;

@@ -15,7 +15,7 @@ use stack_api::tasks::usage::HostUsage;
 use stack_api::views::{HostNetworksView, ImageView};
 use stack_api::{ErrorBody, ErrorCode, JSON_LINES, LOG_RECORDS};
 use stack_engine::Engine;
-use stack_engine::image::{Image, ImportChanges, Origin, PullError, Reference, Wanted};
+use stack_images::{Image, ImportChanges, Origin, PullError, Reference, Wanted};
 use stack_model::shipping::MAX_LISTING_BYTES;
 use stack_model::{Digest, TaskId};
 use stack_routing::{Endpoint, handle};

@@ -25,7 +25,7 @@ use stack_build::{
 };
 use stack_dockerfile::{NamedContext, Network, NoCache, Options, Step, base_tags, parse_platform};
 use stack_engine::Engine;
-use stack_engine::image::{Bundled, Image, Platform, PullProgress, Reach, Reference};
+use stack_images::{Bundled, Image, Platform, PullProgress, Reach, Reference};
 use stack_model::Digest;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;

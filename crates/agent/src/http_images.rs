@@ -6,7 +6,7 @@ use stack_api::ErrorCode;
 use stack_api::bodies::{CheckImagesRequest, ImageQuery, PruneImagesRequest};
 use stack_api::views::{CheckedView, FindingView, HistoryView, PrunedView};
 use stack_engine::Engine;
-use stack_engine::image::{Checked, Credentials, Part, PruneScope, Reference};
+use stack_images::{Checked, Credentials, Part, PruneScope, Reference};
 use stack_model::{Digest, registry_of};
 
 use crate::engine_host::credentials;

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use stack_api::error::full_text;
 use stack_engine::Engine;
 use stack_engine::container::Container;
-use stack_engine::image::Origin;
+use stack_images::Origin;
 use stack_model::Digest;
 use tokio_util::sync::CancellationToken;
 
@@ -92,7 +92,7 @@ pub async fn collect(
 }
 
 /// Whether a user has tagged an image with the name of a repository that it did not come from.
-fn has_own_tag(image: &stack_engine::image::Image) -> bool {
+fn has_own_tag(image: &stack_images::Image) -> bool {
     let repository = |name: &String| name.parse::<stack_model::Reference>().ok().map(|reference| reference.name());
     let sources: Vec<_> = image.repository_digests.iter().map(repository).collect();
     image.references.iter().any(|name| !sources.contains(&repository(name)))

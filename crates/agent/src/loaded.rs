@@ -10,7 +10,7 @@ use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_engine::Engine;
 use stack_engine::container::EventKind;
 use stack_engine::events::{Happening, ImageEvent};
-use stack_engine::image::{Bundle, Image, ImageStore, Origin};
+use stack_images::{Bundle, Image, ImageStore, Origin};
 use stack_model::{Digest, ManifestSummary, Reference};
 use tokio::sync::broadcast::error::RecvError;
 use tokio_util::sync::CancellationToken;

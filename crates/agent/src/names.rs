@@ -1,8 +1,8 @@
 //! Pure. Converts names on overlay networks to the engine's types.
 
-use stack_engine::dns::{EndpointNames, Member, NetworkNames, ServiceNames, ServicePort};
 use stack_model::spec::EndpointMode;
 use stack_model::{NetworkEndpoint, NetworkGuest, NetworkService, NodeId, ServiceKey, Slot, TaskId};
+use stack_network::dns::{EndpointNames, Member, NetworkNames, ServiceNames, ServicePort};
 
 use crate::networks::HostNetworks;
 use crate::overlay::Serving;

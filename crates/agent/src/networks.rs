@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use stack_engine::encryption::OwnKey;
 use stack_model::{AssignedNetwork, NetworkDocument, NodeId, TaskId};
+use stack_network::encryption::OwnKey;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

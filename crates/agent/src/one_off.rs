@@ -10,9 +10,9 @@ use axum::response::Response;
 use stack_api::tasks::{Ended, Frame, HostRunRequest, RunRequest};
 use stack_api::{ErrorBody, ErrorCode};
 use stack_engine::container::{Attach, ContainerConfig, ContainerId, ContainerState, Logging, NetworkMode};
-use stack_engine::network::NetworkEndpoint;
 use stack_engine::{Engine, RemoveOptions};
 use stack_model::{NodeId, TaskId};
+use stack_network::NetworkEndpoint;
 
 use stack_api::error::full_text;
 

@@ -5,15 +5,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
 use ipnet::IpNet;
-use stack_engine::encryption::PublicKey;
-use stack_engine::overlay::{
-    Ingress, Neighbour, OVERHEAD_IPV4, OVERHEAD_IPV6, OverlayEndpoint, OverlayNetwork, Overlays, VirtualService,
-    link_address,
-};
 use stack_model::spec::PublishMode;
 use stack_model::{
     AssignedNetwork, AssignedTask, EndpointState, NetworkDocument, NetworkEndpoint, NetworkHost, NetworkService,
     NodeId, ServiceKey, TaskId,
+};
+use stack_network::encryption::PublicKey;
+use stack_network::overlay::{
+    Ingress, Neighbour, OVERHEAD_IPV4, OVERHEAD_IPV6, OverlayEndpoint, OverlayNetwork, Overlays, VirtualService,
+    link_address,
 };
 
 use crate::encryption::tunnel_mtu;
@@ -199,8 +199,8 @@ pub fn endpoints(assigned: &AssignedTask, networks: &BTreeMap<String, AssignedNe
 
 #[cfg(test)]
 mod tests {
-    use stack_engine::encryption::PrivateKey;
     use stack_model::TunnelKey;
+    use stack_network::encryption::PrivateKey;
 
     use super::*;
 

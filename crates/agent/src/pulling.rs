@@ -11,7 +11,7 @@ use axum::response::Response;
 use stack_api::views::PullLine;
 use stack_api::{ErrorBody, JSON_LINES};
 use stack_engine::Engine;
-use stack_engine::image::{Credentials, Image, PullError, PullProgress, Reference};
+use stack_images::{Credentials, Image, PullError, PullProgress, Reference};
 use stack_model::Digest;
 use tokio::sync::mpsc;
 

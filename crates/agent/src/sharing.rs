@@ -12,7 +12,7 @@ use futures::future::BoxFuture;
 use stack_api::ErrorCode;
 use stack_api::routes;
 use stack_api::session::{ImagesAnswer, ImagesQuestion};
-use stack_engine::image::{Outcome, Peer, PeerStream, Peers, Source, Wanted};
+use stack_images::{Outcome, Peer, PeerStream, Peers, Source, Wanted};
 use stack_model::NodeId;
 
 use crate::watch::Session;

@@ -7,12 +7,12 @@ use stack_engine::container::{
     AppArmorChoice, BlkioLimit, BlkioThrottle, BlkioWeight, ContainerConfig, ContainerMount, ContainerMountSource,
     Healthcheck, Logging, NamespaceMode, NetworkMode, Resources, SeccompChoice, UserNamespaceMode,
 };
-use stack_engine::network::PortBinding;
 use stack_engine::selinux::{Relabel, SelinuxOptions};
 use stack_model::limits::{BlockLimitKind, FineLimits};
 use stack_model::spec::{self, MountSource, PublishMode};
 use stack_model::swarm::{NAMESPACE, OWN_NAME, service_name};
 use stack_model::{AssignedNetwork, AssignedTask, NodeId, Placeholders, Slot, TaskId};
+use stack_network::PortBinding;
 
 use crate::files;
 use crate::overlay;

@@ -7,11 +7,11 @@ use std::path::{Path, PathBuf};
 
 use stack_agent::Networks;
 use stack_agent::engine_host::EngineHost;
-use stack_engine::encryption::{Tunnels, TunnelsConfig};
-use stack_engine::image::{ImportChanges, LayerForm, Reference, RegistryConfig};
-use stack_engine::network::NetworkConfig;
 use stack_engine::{ContainersConfig, Engine, EngineConfig, RemoveOptions};
+use stack_images::{ImportChanges, LayerForm, Reference, RegistryConfig};
 use stack_model::{Digest, NodeId, TaskSpec};
+use stack_network::NetworkConfig;
+use stack_network::encryption::{Tunnels, TunnelsConfig};
 use stack_testkit::conformance::{Workload, conformance};
 use stack_testkit::lone_agent::task_spec;
 use stack_testkit::namespaced::programs;

@@ -43,8 +43,8 @@ use stack_dockerfile::{Graph, Options, Warning};
 use stack_engine::Engine;
 use stack_engine::container::{ContainerId, Resources};
 use stack_engine::copying::Files;
-use stack_engine::network::NetworkEndpoint;
 use stack_images::{Image, PullProgress, Reference, SaveError, Saving};
+use stack_network::NetworkEndpoint;
 use stack_oci::{Digest, Platform};
 use tokio::sync::{OnceCell, mpsc};
 

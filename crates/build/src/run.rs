@@ -8,7 +8,7 @@ use stack_engine::cdi;
 use stack_engine::container::{ContainerConfig, ContainerMount, NetworkMode};
 use stack_engine::copying::Files;
 use stack_engine::logs::{self, LogQuery};
-use stack_engine::network::NetworkEndpoint;
+use stack_network::NetworkEndpoint;
 use stack_oci::Digest;
 
 use crate::container::Container;

@@ -11,14 +11,14 @@ use stack_engine::container::{
     RestartError, StartError, StopError, WaitError,
 };
 use stack_engine::copying::CopyError;
-use stack_engine::image::unpack::UnpackError;
-use stack_engine::image::{
+use stack_engine::selinux::{RelabelError, SelinuxError};
+use stack_engine::volume::VolumeError;
+use stack_images::unpack::UnpackError;
+use stack_images::{
     CommitError as ImageCommitError, GetError, LoadError, ParseReferenceError, PullError, RecordError,
     RemoveError as ImageRemoveError, SaveError, SelectError, TagError,
 };
-use stack_engine::network::{self, NetworkError};
-use stack_engine::selinux::{RelabelError, SelinuxError};
-use stack_engine::volume::VolumeError;
+use stack_network::{self as network, NetworkError};
 
 use crate::cluster::ClusterError;
 use crate::decode::DecodeError;

@@ -1,6 +1,6 @@
 //! Pure. Infers image ancestry, which is not recorded: an image starts with the layers and history of its ancestors.
 
-use stack_engine::image::{Image, Origin};
+use stack_images::{Image, Origin};
 
 fn history_length(image: &Image) -> usize {
     image.config.history().iter().flatten().count()

@@ -4,8 +4,8 @@ use std::collections::HashMap;
 
 use regex::RegexBuilder;
 use stack_engine::container::{Container, ContainerMountSource, ContainerState, Health, NetworkMode};
-use stack_engine::image::Image;
-use stack_engine::network::NetworkRecord;
+use stack_images::Image;
+use stack_network::NetworkRecord;
 
 use crate::decode::{DecodeError, Filters, Parameters};
 use crate::encode::network::between_id;
@@ -251,7 +251,7 @@ impl ListRequest {
 
 /// Adds the default tag to a name that has none.
 fn full_name(name: &str) -> String {
-    let reference = name.parse::<stack_engine::image::Reference>().ok();
+    let reference = name.parse::<stack_images::Reference>().ok();
     reference.map_or_else(|| name.to_owned(), |found| found.tagged_name().unwrap_or_else(|| found.to_string()))
 }
 

@@ -12,9 +12,9 @@ use stack_oci::{DeviceMapping, Healthcheck, Ulimit};
 
 pub use stack_shim::protocol::TerminalSize;
 
-use crate::network::{NetworkEndpoint, PortBinding};
-use crate::overlay::OverlayEndpoint;
 use crate::volume::VolumeDescription;
+use stack_network::overlay::OverlayEndpoint;
+use stack_network::{NetworkEndpoint, PortBinding};
 
 /// A container's id on its host: 1 to 64 letters, digits, `_` and `-`, starting with a letter or digit. It names the
 /// container's directories and identifies it in every call.

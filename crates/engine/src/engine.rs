@@ -57,16 +57,16 @@ use crate::container::{
     EventKind, ExecCommand, ExecError, ExecId, ExecOutcome, ExitStatus, HealthState, Launched, Launcher, Phases,
     Prober, Record, RecordedState, RemoveError, Roots, Runtimes, Shim, StartError, UserNamespaces, WaitError, Waiting,
 };
-use crate::dns::NameServers;
 use crate::events::Events;
-use crate::image::{ImageStore, LayerForm, RegistryConfig};
 use crate::logs::{self, LogError, LogQuery, LogStream};
 use crate::metrics::Metrics;
-use crate::network::{NetworkConfig, Networks};
-use crate::overlay::{Overlay, OverlayEndpoint};
 use crate::selinux::SelinuxMode;
 use crate::volume::{VolumeError, Volumes};
 use stack_faults::crash_point;
+use stack_images::{ImageStore, LayerForm, RegistryConfig};
+use stack_network::dns::NameServers;
+use stack_network::overlay::{Overlay, OverlayEndpoint};
+use stack_network::{NetworkConfig, Networks};
 
 /// How long a removal waits for log readers to open the log files.
 const LOG_READERS: Duration = Duration::from_secs(1);
@@ -694,7 +694,7 @@ impl Engine {
             addresses: attachment
                 .endpoints
                 .iter()
-                .flat_map(crate::network::Endpoint::addresses)
+                .flat_map(stack_network::Endpoint::addresses)
                 .chain(record.config.overlays.iter().flat_map(OverlayEndpoint::own_addresses))
                 .chain(attachment.between.iter().flat_map(OverlayEndpoint::own_addresses))
                 .collect(),

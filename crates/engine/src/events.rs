@@ -8,9 +8,9 @@ use serde::Serialize;
 use tokio::sync::broadcast;
 
 use crate::container::{ContainerId, EventKind, EventSubject};
-pub use crate::image::ImageEvent;
-use crate::image::{ChangedImage, ImageWitness};
-use crate::network::{ChangedNetwork, NetworkChange, NetworkWitness};
+pub use stack_images::ImageEvent;
+use stack_images::{ChangedImage, ImageWitness};
+use stack_network::{ChangedNetwork, NetworkChange, NetworkWitness};
 
 /// The history size, and the most that a listener may lag behind.
 const REMEMBERED: usize = 1024;

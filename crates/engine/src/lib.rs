@@ -13,12 +13,6 @@ mod mount_options;
 mod sealing;
 pub mod volume;
 
-// Re-exported because the engine's API uses images and networks, whose crates do not depend on containers.
-pub use stack_images as image;
-pub use stack_images::snapshot;
-pub use stack_network as network;
-pub use stack_network::{dns, encryption, overlay};
-
 pub use confinement::{apparmor, cdi, cgroup, seccomp, selinux};
 pub use engine::{
     ConnectError, Consistency, ContainerChange, ContainerPaths, ContainersConfig, Difference, Engine, EngineConfig,

@@ -19,7 +19,7 @@ use stack_controller::controller::Controller;
 use stack_controller::http::RequestId;
 use stack_controller::recovery::{document, state_of};
 use stack_controller::service::{Actor, Context, Failure, Snapshot, cluster_images};
-use stack_engine::image::{ImageStore, UPLOAD_PIN, Wanted};
+use stack_images::{ImageStore, UPLOAD_PIN, Wanted};
 use stack_model::Digest;
 use stack_planner::images::{self, NewManifest};
 use stack_routing::handle;

@@ -10,9 +10,9 @@ use serde::Deserialize;
 use stack_agent::encryption::Rotation;
 use stack_agent::images::ImageCollection;
 use stack_engine::container::{FEWEST_IDS, IdRange, LOWEST_ID, RuntimeProgram, Runtimes, UserNamespaces};
-use stack_engine::encryption::{Implementation, TunnelsConfig};
-use stack_engine::image::LayerForm;
 use stack_engine::selinux::SelinuxMode;
+use stack_images::LayerForm;
+use stack_network::encryption::{Implementation, TunnelsConfig};
 
 use crate::backups::{self, Backups};
 
@@ -178,8 +178,8 @@ pub struct Configuration {
     pub privileged_builds: bool,
     /// Whether containers are labelled for SELinux.
     pub selinux: SelinuxMode,
-    pub registry: stack_engine::image::RegistryConfig,
-    pub network: stack_engine::network::NetworkConfig,
+    pub registry: stack_images::RegistryConfig,
+    pub network: stack_network::NetworkConfig,
     /// The user namespace mode for containers.
     pub users: UserNamespaces,
     /// When unused images are removed.
@@ -294,13 +294,13 @@ impl Configuration {
                 })
                 .transpose()
         };
-        let mut registry = stack_engine::image::RegistryConfig::default();
+        let mut registry = stack_images::RegistryConfig::default();
         registry.insecure.extend(file.insecure_registries);
         registry.mirrors.extend(file.registry_mirrors);
         registry.certificate_authorities.extend(file.registry_authorities);
         registry.credential_helpers.extend(file.credential_helpers);
-        let defaults = stack_engine::network::NetworkConfig::default();
-        let network = stack_engine::network::NetworkConfig {
+        let defaults = stack_network::NetworkConfig::default();
+        let network = stack_network::NetworkConfig {
             prefix: file.network.prefix.unwrap_or(defaults.prefix),
             table: file.network.table.unwrap_or(defaults.table),
             pools: file.network.pools.unwrap_or(defaults.pools),

@@ -15,7 +15,7 @@ use stack_api::routes::{self, Caller, operations};
 use stack_controller::controller::{Controller, ControllerConfig, StartError};
 use stack_controller::http::guard;
 use stack_controller::identity::Credentials;
-use stack_engine::encryption::Tunnels;
+use stack_network::encryption::Tunnels;
 use stack_routing::handle;
 
 use crate::backup_images::ClusterImages;

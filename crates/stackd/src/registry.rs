@@ -16,7 +16,7 @@ use stack_agent::copies::{content, pin_name};
 use stack_api::session::{KnownManifest, RegistryAnswer, RegistryQuestion};
 use stack_api::{ClientError, ErrorCode};
 use stack_controller::identity::{Credentials, Peer, authority, server_names};
-use stack_engine::image::{ImageStore, Wanted};
+use stack_images::{ImageStore, Wanted};
 use stack_model::{Digest, ManifestSummary, NodeId};
 use stack_planner::images::{mirrored_name, names_of_path};
 use stack_registry::{Access, Catalogue, CatalogueError, Found, Login, Page, Registry, Target, Tls};

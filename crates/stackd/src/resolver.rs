@@ -4,7 +4,7 @@ use futures::FutureExt;
 use futures::future::BoxFuture;
 use stack_controller::service::{ImageResolver, KeptContent, ResolveImageError};
 use stack_engine::Engine;
-use stack_engine::image::{PullError, Reference};
+use stack_images::{PullError, Reference};
 use stack_model::signature::Signature;
 use stack_model::{Digest, RegistryCredential};
 

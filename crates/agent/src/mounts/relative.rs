@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 
 use stack_api::error::full_text;
 use stack_engine::container::{Container, ContainerConfig, ContainerId, ContainerMountSource, ContainerState};
-use stack_engine::image::content::Lease;
-use stack_engine::image::{Reach, Reference};
 use stack_engine::{Engine, ImageFiles};
+use stack_images::content::Lease;
+use stack_images::{Reach, Reference};
 use stack_model::shipping::{Conflict, Listing, REPOSITORY, SINGLE_FILE, ShippedFiles};
 use stack_model::{Digest, TaskSpec};
 use stack_shipping::{Mountpoint, Unpacked, VolumeFiles};

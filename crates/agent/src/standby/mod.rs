@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use stack_api::ErrorCode;
 use stack_blocksync::{Index, Scanner, Sink, SyncError, Writers};
 use stack_engine::Engine;
-use stack_engine::image::unpack::is_kept_in_volume;
 use stack_engine::volume::{VolumeDataError, is_data};
+use stack_images::unpack::is_kept_in_volume;
 use tokio::runtime::Handle;
 use tokio_util::sync::CancellationToken;
 

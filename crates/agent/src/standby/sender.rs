@@ -15,7 +15,7 @@ use stack_api::standby::{ChangesQuery, OfferRoundRequest, OfferedVolume, RoundMo
 use stack_blocksync::{Encoder, Index, Spool, SyncError, Writers};
 use stack_engine::Engine;
 use stack_engine::copying::outgoing;
-use stack_engine::image::stream::{channel, pump};
+use stack_images::stream::{channel, pump};
 use stack_model::NodeId;
 use stack_model::inventory::VolumeIdentity;
 use tokio::runtime::Handle;

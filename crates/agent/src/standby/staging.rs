@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use stack_blocksync::{Applier, Change, Cloned, Index, Sink, SyncError, has_reliable_stamps};
 use stack_engine::copying::ArchiveStream;
-use stack_engine::image::unpack::is_kept_in_volume;
 use stack_engine::volume::VolumeDataError;
 use stack_engine::{Consistency, Engine, Form};
+use stack_images::unpack::is_kept_in_volume;
 use tokio_util::sync::CancellationToken;
 
 use super::{CopyError, Source, blocking, check_reserve};

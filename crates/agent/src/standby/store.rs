@@ -8,8 +8,8 @@ use serde::{Deserialize, Serialize};
 use stack_api::standby::OfferedVolume;
 use stack_blocksync::Destination;
 use stack_engine::Engine;
-use stack_engine::image::unpack::is_kept_in_volume;
 use stack_engine::volume::{VolumeDataError, VolumeError, Volumes, check_name};
+use stack_images::unpack::is_kept_in_volume;
 use stack_model::Timestamp;
 use stack_model::inventory::StandbyCopy;
 

@@ -6,7 +6,7 @@ use serde::Deserialize;
 use stack_build::CachePlace;
 use stack_dockerfile::{Network, NoCache, Options, is_url, parse_platform};
 use stack_engine::container::Resources;
-use stack_engine::image::Reference;
+use stack_images::Reference;
 use stack_oci::{Platform, Ulimit};
 
 use super::{DecodeError, Parameters, short};

@@ -18,9 +18,9 @@ use stack_engine::ContainerChange;
 use stack_engine::container::{
     Container, ContainerConfig, ContainerId, Healthcheck, Logging, RestartPolicy, TerminalSize,
 };
-use stack_engine::network::NetworkRecord;
 use stack_engine::selinux::LabelOptionError;
 use stack_engine::volume::VolumeDescription;
+use stack_network::NetworkRecord;
 use stack_units::path::clean_from_root as clean;
 
 pub use self::networking::{endpoint, endpoint_between};

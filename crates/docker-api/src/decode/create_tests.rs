@@ -79,10 +79,10 @@ fn cli_default_values_have_no_effect() {
     let creation = without_words(usual());
     let expected = ContainerConfig {
         image: "box:1".to_owned(),
-        networks: vec![stack_engine::network::NetworkEndpoint {
+        networks: vec![stack_network::NetworkEndpoint {
             name: "bridge".to_owned(),
             aliases: Vec::new(),
-            ..stack_engine::network::NetworkEndpoint::default()
+            ..stack_network::NetworkEndpoint::default()
         }],
         ..ContainerConfig::default()
     };

@@ -6,7 +6,7 @@ use base64::Engine as _;
 use base64::alphabet::{Alphabet, STANDARD, URL_SAFE};
 use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
 use serde::Deserialize;
-use stack_engine::image::{Credentials, FoundImage, ImportChanges};
+use stack_images::{Credentials, FoundImage, ImportChanges};
 
 use super::{DecodeError, Parameters, json};
 

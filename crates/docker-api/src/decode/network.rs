@@ -6,7 +6,7 @@ use std::net::IpAddr;
 
 use bollard_stubs::models::{IpamConfig, NetworkCreateRequest};
 use ipnet::IpNet;
-use stack_engine::network::{
+use stack_network::{
     Driver, FurtherSubnet, GatewayMode, IpvlanMode, IpvlanReach, MacvlanMode, NetworkSettings, USUAL_NETWORK,
 };
 

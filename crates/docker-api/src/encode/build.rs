@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Value, json};
 use stack_build::{BuildError, Cached, Event, StepEvent};
 use stack_dockerfile::Warning;
-use stack_engine::image::{Image, Reference};
+use stack_images::{Image, Reference};
 
 use super::progress::{failure, pull};
 

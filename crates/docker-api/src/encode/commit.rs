@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use bollard_stubs::models::ContainerConfig;
 use serde_json::{Map, Value, json};
-use stack_engine::image::ImportChanges;
+use stack_images::ImportChanges;
 
 /// The container configuration fields that carry over to the image.
 const KEPT: [&str; 12] = [

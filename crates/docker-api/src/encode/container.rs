@@ -22,9 +22,9 @@ use stack_engine::container::{
     Container, ContainerMountSource, ContainerState, ExitStatus, Health, Healthcheck, ImageDefaults, NetworkMode,
     ProbeOutcome, volumes,
 };
-use stack_engine::network::{Attachment, Endpoint, NetworkEndpoint, Protocol, USUAL_NETWORK};
-use stack_engine::overlay::OverlayEndpoint;
 use stack_engine::selinux::Relabel;
+use stack_network::overlay::OverlayEndpoint;
+use stack_network::{Attachment, Endpoint, NetworkEndpoint, Protocol, USUAL_NETWORK};
 use stack_units::path::clean_from_root as clean;
 use std::collections::{HashMap, HashSet};
 use std::path::PathBuf;
@@ -356,7 +356,7 @@ fn protocol(protocol: Protocol) -> (PortSummaryTypeEnum, &'static str) {
 }
 
 /// Either the requested or the actual port bindings.
-fn port_map(ports: &[stack_engine::network::PortBinding], asked: bool) -> PortMap {
+fn port_map(ports: &[stack_network::PortBinding], asked: bool) -> PortMap {
     let mut map = PortMap::new();
     for port in ports {
         let key = format!("{}/{}", port.container_port, protocol(port.protocol).1);
@@ -737,7 +737,7 @@ mod tests {
     #[test]
     fn full_inspect_response() {
         let mut subject = subject(exited(7));
-        subject.container.config.ports = vec![stack_engine::network::PortBinding {
+        subject.container.config.ports = vec![stack_network::PortBinding {
             host_ip: None,
             host_port: 8080,
             container_port: 80,

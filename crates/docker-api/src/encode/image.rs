@@ -8,7 +8,7 @@ use bollard_stubs::models::{
 };
 use serde::Deserialize;
 use serde_json::{Value, json};
-use stack_engine::image::{FoundImage, Image};
+use stack_images::{FoundImage, Image};
 
 use super::text::{familiar, signed};
 

@@ -7,7 +7,7 @@ use bollard_stubs::models::{
 };
 use ipnet::IpNet;
 use stack_engine::container::{Container, ContainerState, NetworkMode};
-use stack_engine::network::{Attachment, NetworkSettings, NetworkStatus, NetworkTemplate, USUAL_NETWORK};
+use stack_network::{Attachment, NetworkSettings, NetworkStatus, NetworkTemplate, USUAL_NETWORK};
 
 use super::container::endpoint_id;
 use super::text::{NEVER, identifier, milliseconds};
@@ -238,7 +238,7 @@ pub fn volume(volume: &stack_engine::volume::Volume, mountpoint: String) -> Volu
 
 #[cfg(test)]
 mod tests {
-    use stack_engine::network::NetworkRecord;
+    use stack_network::NetworkRecord;
 
     use super::*;
 

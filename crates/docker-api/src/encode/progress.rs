@@ -1,7 +1,7 @@
 //! Pure. Progress lines for the progress bars of Docker's clients.
 
 use serde_json::{Value, json};
-use stack_engine::image::{PullProgress, PushProgress};
+use stack_images::{PullProgress, PushProgress};
 use stack_oci::Digest;
 
 /// A general status line.

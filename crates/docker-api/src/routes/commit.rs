@@ -5,7 +5,7 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::http::StatusCode;
 use serde_json::{Map, Value, json};
-use stack_engine::image::{CommitChanges, Reference};
+use stack_images::{CommitChanges, Reference};
 
 use crate::Daemon;
 use crate::decode::image::changes;

@@ -13,7 +13,7 @@ use stack_engine::container::{
     Container, ContainerId, ContainerState, ContainerVolume, ImageDefaults, RemoveError, volumes as volumes_of,
 };
 use stack_engine::events::Pruned;
-use stack_engine::image::Image;
+use stack_images::Image;
 
 use super::Name;
 use super::create::container_name;

@@ -7,8 +7,8 @@ use axum::http::StatusCode;
 use axum::{Extension, Json};
 use bollard_stubs::models::ContainerCreateResponse;
 use stack_engine::container::{Container, ContainerId, ContainerMountSource, CreateError};
-use stack_engine::image::{Image, Platform};
 use stack_engine::volume::VolumeDescription;
+use stack_images::{Image, Platform};
 
 use super::exec::bytes;
 use crate::Daemon;

@@ -11,9 +11,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use serde_json::Value;
 use stack_engine::copying::outgoing;
-use stack_engine::image::{
-    Credentials, Image, ImportChanges, PullError, PullProgress, PushProgress, Pushed, Reference,
-};
+use stack_images::{Credentials, Image, ImportChanges, PullError, PullProgress, PushProgress, Pushed, Reference};
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::UnboundedReceiverStream;

@@ -11,7 +11,7 @@ use bollard_stubs::models::{ImageDeleteResponseItem, ImagePruneResponse, ImageSu
 use jiff::Timestamp;
 use stack_engine::container::{Container, ContainerState};
 use stack_engine::events::Pruned;
-use stack_engine::image::{Image, Origin, PruneScope, Reference, RemoveError, SelectError};
+use stack_images::{Image, Origin, PruneScope, Reference, RemoveError, SelectError};
 
 use super::Name;
 use super::image_transfer;

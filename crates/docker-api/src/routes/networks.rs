@@ -10,7 +10,7 @@ use bollard_stubs::models::{
 use serde::de::DeserializeOwned;
 use stack_engine::container::{ContainerId, ContainerState};
 use stack_engine::events::Pruned;
-use stack_engine::network::{NetworkEndpoint, NetworkError, NetworkSettings, NetworkStatus};
+use stack_network::{NetworkEndpoint, NetworkError, NetworkSettings, NetworkStatus};
 
 use super::Name;
 use super::exec::bytes;

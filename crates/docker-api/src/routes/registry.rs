@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::response::{IntoResponse as _, Response};
 use bollard_stubs::models::ImageSearchResponseItem;
 use serde_json::{Value, json};
-use stack_engine::image::Reference;
+use stack_images::Reference;
 
 use super::Name;
 use super::exec::bytes;
@@ -32,7 +32,7 @@ pub async fn login(State(daemon): State<Daemon>, mut request: Request) -> Result
     };
     match daemon.engine.images().login(registry, &credentials).await {
         Ok(()) => Ok(Json(json!({ "Status": "Login Succeeded", "IdentityToken": "" })).into_response()),
-        Err(error @ stack_engine::image::PullError::Unauthorized { .. }) => {
+        Err(error @ stack_images::PullError::Unauthorized { .. }) => {
             let message = format!("login attempt to {registry} failed: {error}");
             Ok((StatusCode::UNAUTHORIZED, Json(json!({ "message": message }))).into_response())
         }

@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
 
-use stack_engine::image::ImportChanges;
+use stack_images::ImportChanges;
 
 use crate::served::{Served, docker};
 

@@ -8,7 +8,7 @@ use hyper::Method;
 use hyper::body::Bytes;
 use serde_json::{Value, json};
 use stack_engine::container::{ContainerConfig, ContainerState, NetworkMode};
-use stack_engine::network::{NetworkEndpoint, PortBinding, Protocol};
+use stack_network::{NetworkEndpoint, PortBinding, Protocol};
 
 use crate::served::{docker, served};
 use crate::support::{PATIENCE, shell};

@@ -13,9 +13,9 @@ use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use stack_docker_api::{DaemonInfo, router};
 use stack_engine::container::{ContainerConfig, ContainerId, UserNamespaces};
-use stack_engine::image::{ImportChanges, LayerForm, RegistryConfig};
-use stack_engine::network::NetworkConfig;
 use stack_engine::{ContainersConfig, Engine, EngineConfig, RemoveOptions};
+use stack_images::{ImportChanges, LayerForm, RegistryConfig};
+use stack_network::NetworkConfig;
 use tokio::net::{UnixListener, UnixStream};
 
 /// An engine with an image, and its API on a socket.

@@ -16,9 +16,9 @@ use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use serde_json::Value;
 use stack_docker_api::{DaemonInfo, router};
-use stack_engine::image::{ImportChanges, LayerForm, RegistryConfig};
-use stack_engine::network::NetworkConfig;
 use stack_engine::{Engine, EngineConfig, RemoveOptions};
+use stack_images::{ImportChanges, LayerForm, RegistryConfig};
+use stack_network::NetworkConfig;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::{UnixListener, UnixStream};
 

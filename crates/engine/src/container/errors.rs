@@ -12,12 +12,12 @@ use crate::apparmor::AppArmorError;
 use crate::cdi::CdiError;
 use crate::cgroup::CgroupError;
 use crate::config::{ContainerId, ContainerIdError};
-use crate::dns::ServeError;
-use crate::network;
-use crate::overlay::{OverlayAttachError, OverlayOpenError};
 use crate::seccomp::FilterError;
 use crate::selinux::{RelabelError, SelinuxError, SelinuxRequired};
 use crate::volume::VolumeError;
+use stack_network as network;
+use stack_network::dns::ServeError;
+use stack_network::overlay::{OverlayAttachError, OverlayOpenError};
 
 /// An error accessing the records on disk.
 #[derive(Debug, thiserror::Error)]
@@ -296,7 +296,7 @@ pub enum CommitError {
     #[error("could not pause the container")]
     Pause(#[source] PauseError),
     #[error(transparent)]
-    Image(#[from] crate::image::CommitError),
+    Image(#[from] stack_images::CommitError),
     #[error("the commit was interrupted")]
     Interrupted,
 }

@@ -3,8 +3,8 @@
 use std::path::PathBuf;
 
 use super::roots::{BoxFuture, OverlayDirectories, RootError, RootImage, Roots};
-use crate::image::ImageStore;
-use crate::snapshot::{OverlayMount, SnapshotError, Snapshots};
+use stack_images::ImageStore;
+use stack_images::snapshot::{OverlayMount, SnapshotError, Snapshots};
 use stack_oci::image_defaults;
 
 /// Images and snapshots of this host.

@@ -31,13 +31,13 @@ use crate::apparmor::{AppArmor, DEFAULT_PROFILE};
 use crate::cgroup::{self, Hierarchies};
 use crate::config::{ContainerConfig, ContainerId, Resources, SeccompChoice};
 use crate::confinement::capability;
-use crate::dns::NameServers;
-use crate::network::{Networks, OverlayAccess};
-use crate::overlay::Overlay;
 use crate::seccomp;
 use crate::selinux::{Selinux, relabel};
 use crate::volume::Volumes;
 use stack_faults::crash_point;
+use stack_network::dns::NameServers;
+use stack_network::overlay::Overlay;
+use stack_network::{Networks, OverlayAccess};
 
 pub(crate) use attaching::{as_set, guest_names, name_client};
 use devices::with_device_numbers;

@@ -80,7 +80,7 @@ pub struct Container {
     /// Its addresses on all networks.
     pub addresses: Vec<IpAddr>,
     /// The currently published ports.
-    pub ports: Vec<crate::network::PortBinding>,
+    pub ports: Vec<stack_network::PortBinding>,
     /// How often it was started.
     pub starts: u64,
     /// Restarts by policy since the last manual start.

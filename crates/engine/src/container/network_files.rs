@@ -10,8 +10,8 @@ use super::links::Linked;
 use super::record::Record;
 use super::spec;
 use crate::config::{ContainerConfig, ContainerId, NetworkMode};
-use crate::dns::{ResolverFile, ResolverOverrides, container_resolver_file};
-use crate::network::USUAL_NETWORK;
+use stack_network::USUAL_NETWORK;
+use stack_network::dns::{ResolverFile, ResolverOverrides, container_resolver_file};
 
 impl Launcher {
     /// Writes the files for a start.

@@ -10,8 +10,8 @@ use stack_shim::mount_calls::{c_string, openat2};
 use stack_shim::root_path::{self, Links};
 
 use super::path::{NoExtraction, clean, extraction_point};
-use crate::image::tar_reader::TarReader;
-use crate::image::unpack::{Extraction, UnpackError, UnpackLimits, extract};
+use stack_images::tar_reader::TarReader;
+use stack_images::unpack::{Extraction, UnpackError, UnpackLimits, extract};
 
 /// The files under a root directory.
 #[derive(Debug, Clone, Copy)]

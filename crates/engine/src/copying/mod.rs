@@ -18,9 +18,9 @@ pub use transfer::{ArchiveStream, PieceWriter, outgoing};
 pub(crate) use view::{Base, View, ViewMount, ViewPlan, ViewSource};
 
 use crate::container::ContainerId;
-use crate::image::pack::PackError;
-use crate::image::unpack::UnpackError;
 use crate::volume::VolumeError;
+use stack_images::pack::PackError;
+use stack_images::unpack::UnpackError;
 
 /// Metadata of a path in a container.
 #[derive(Debug, Clone, PartialEq, Eq)]

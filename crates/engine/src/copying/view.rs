@@ -19,7 +19,7 @@ use stack_shim::{copy_up, credentials};
 
 use super::{CopyError, path};
 use crate::container::{ContainerId, OverlayDirectories};
-use crate::image::owners::Owners;
+use stack_images::owners::Owners;
 
 /// The source of the view's root.
 #[derive(Debug)]

@@ -16,7 +16,7 @@ use crate::cgroup;
 use crate::container::{
     ContainerId, ContainerState, OpenError, Record, RecordedState, Resources, Shim, is_absent, is_own_want, name_client,
 };
-use crate::overlay::OverlayContainer;
+use stack_network::overlay::OverlayContainer;
 
 /// Delay before retrying a shim query.
 const ASK_AGAIN: Duration = Duration::from_millis(100);

@@ -9,9 +9,9 @@ use super::Engine;
 use super::committing::pack;
 use super::difference::Ignored;
 use crate::container::{CommitError, ContainerId, ContainerState, OverlayDirectories};
-use crate::image::pack::Packer;
-use crate::image::steps::{NewStep, bare_configuration};
-use crate::image::{self, Image, ImageStore};
+use stack_images::pack::Packer;
+use stack_images::steps::{NewStep, bare_configuration};
+use stack_images::{self as image, Image, ImageStore};
 
 impl Engine {
     /// Creates and pins the image of a build step from a stopped container. `mount_points` are canonical paths without

@@ -12,9 +12,9 @@ use super::Engine;
 use super::difference::{Difference, Ended, Ignored, differences};
 use crate::container::CommitError;
 use crate::container::{ContainerId, ContainerState, EventKind, OverlayDirectories};
-use crate::image::pack::Packer;
-use crate::image::{self, CommitChanges, Image, Reference};
 use stack_faults::crash_point;
+use stack_images::pack::Packer;
+use stack_images::{self as image, CommitChanges, Image, Reference};
 
 /// The xattrs that overlayfs, if so configured, sets on entries whose content is in another layer.
 const ELSEWHERE: [&std::ffi::CStr; 2] = [c"trusted.overlay.redirect", c"trusted.overlay.metacopy"];

@@ -22,13 +22,13 @@ use crate::copying::{
     ArchiveStream, Base, CopyError, ExtractOptions, NoExtraction, PathStat, PieceWriter, View, ViewMount, ViewPlan,
     ViewSource, examine, extraction_point, outgoing,
 };
-use crate::image::compression::decoder;
-use crate::image::owners::Owners;
-use crate::image::pack::{PackError, Packer};
-use crate::image::stream::{channel, pump};
-use crate::image::tar_reader::TarReader;
-use crate::image::unpack::{Extraction, UnpackLimits, extract};
 use stack_faults::crash_point;
+use stack_images::compression::decoder;
+use stack_images::owners::Owners;
+use stack_images::pack::{PackError, Packer};
+use stack_images::stream::{channel, pump};
+use stack_images::tar_reader::TarReader;
+use stack_images::unpack::{Extraction, UnpackLimits, extract};
 
 /// How long to wait for an exiting container.
 const ENDING: Duration = Duration::from_secs(10);

@@ -17,10 +17,10 @@ use super::building::Changes;
 use super::difference::Ignored;
 use crate::container::OverlayDirectories;
 use crate::copying::Files;
-use crate::image::content::Lease;
-use crate::image::layer::LayerError;
-use crate::image::{self, GetError, Image, ImageStore};
 use stack_faults::crash_point;
+use stack_images::content::Lease;
+use stack_images::layer::LayerError;
+use stack_images::{self as image, GetError, Image, ImageStore};
 
 /// An error mounting an image's files.
 #[derive(Debug, thiserror::Error)]

@@ -9,9 +9,9 @@ use super::{Engine, locked};
 use crate::container::{
     ContainerConfig, ContainerId, ContainerState, NetworkMode, RecordError, Shim, as_set, guest_names, name_client,
 };
-use crate::dns::ServeError;
-use crate::network::{AttachError, Failures, GrantError, NetworkEndpoint, OverlayAccess, USUAL_NETWORK};
 use stack_faults::crash_point;
+use stack_network::dns::ServeError;
+use stack_network::{AttachError, Failures, GrantError, NetworkEndpoint, OverlayAccess, USUAL_NETWORK};
 
 /// An error connecting or disconnecting a container.
 #[derive(Debug, thiserror::Error)]

@@ -12,15 +12,15 @@ use super::{ContainersConfig, Engine, EngineConfig, Inner, locked};
 use crate::apparmor::AppArmor;
 use crate::cgroup;
 use crate::container::{Confining, ImageRoots, Launcher, Networking, OpenError, Records, Roots, ShimProgram};
-use crate::dns::{Directory, NameServers, NameServersConfig};
 use crate::events::Events;
-use crate::image::ImageStore;
 use crate::metrics::Metrics;
-use crate::network::Networks;
-use crate::overlay::{Overlay, OverlayConfig};
 use crate::selinux::{RelabelError, Selinux, relabel};
-use crate::snapshot::Snapshots;
 use crate::volume::Volumes;
+use stack_images::ImageStore;
+use stack_images::snapshot::Snapshots;
+use stack_network::Networks;
+use stack_network::dns::{Directory, NameServers, NameServersConfig};
+use stack_network::overlay::{Overlay, OverlayConfig};
 
 impl Engine {
     /// Opens the state under `config.containers.root` and adopts running containers. Only one process may have it open.

@@ -13,10 +13,10 @@ use tokio_util::sync::CancellationToken;
 use super::Engine;
 use crate::container::{ContainerId, ContainerState, volumes};
 use crate::copying::{ArchiveStream, PieceWriter, outgoing};
-use crate::image::compression::compressor;
-use crate::image::pack::{PackError, Reading};
-use crate::image::stream::{channel, pump};
 use crate::volume::{AloneClaim, Origin, ReadClaim, VolumeDataError, VolumeError, write_archive};
+use stack_images::compression::compressor;
+use stack_images::pack::{PackError, Reading};
+use stack_images::stream::{channel, pump};
 
 /// How long a stalled client may keep containers paused.
 const STALLED: Duration = Duration::from_secs(30);

@@ -14,11 +14,11 @@ use stack_faults::crash_point;
 use super::seal::{self, Seal, Sealing, Unsealing};
 use super::{NEW, RECORD, SHIPPED, Volume, VolumeError, Volumes};
 use crate::events::VolumeEvent;
-use crate::image::compression::decoder;
-use crate::image::pack::{PackError, Packer, Reading};
-use crate::image::tar_reader::{TarError, TarReader};
-use crate::image::unpack::{Extraction, UnpackError, UnpackLimits, Unpacked, extract};
-use crate::snapshot::removal::remove_tree;
+use stack_images::compression::decoder;
+use stack_images::pack::{PackError, Packer, Reading};
+use stack_images::snapshot::removal::remove_tree;
+use stack_images::tar_reader::{TarError, TarReader};
+use stack_images::unpack::{Extraction, UnpackError, UnpackLimits, Unpacked, extract};
 
 /// An operator's own data is only limited by the disk.
 const UNLIMITED: UnpackLimits = UnpackLimits { entries: u64::MAX, bytes: u64::MAX, length: u64::MAX };

@@ -160,10 +160,10 @@ fn archive_paths_cannot_escape_the_volume() {
     let place = tempfile::tempdir().unwrap();
     let volumes = volumes(place.path());
     fs::write(place.path().join("outside"), "mine").unwrap();
-    let mut writer = crate::image::tar_writer::TarWriter::new(Vec::new());
-    let entry = crate::image::tar_reader::Entry {
+    let mut writer = stack_images::tar_writer::TarWriter::new(Vec::new());
+    let entry = stack_images::tar_reader::Entry {
         path: b"../../../outside".to_vec(),
-        kind: crate::image::tar_reader::Kind::File,
+        kind: stack_images::tar_reader::Kind::File,
         link: Vec::new(),
         mode: 0o644,
         user: 0,

@@ -20,7 +20,6 @@ mod seal;
 mod usage;
 
 use crate::events::{Events, Happening, Teller, VolumeEvent};
-use crate::snapshot::removal::remove_tree;
 pub use claims::AloneClaim;
 use claims::Claims;
 pub(crate) use claims::ReadClaim;
@@ -31,6 +30,7 @@ use inventory::Tracking;
 use mounted::Mounts;
 pub use options::OptionsError;
 use stack_faults::crash_point;
+use stack_images::snapshot::removal::remove_tree;
 use stack_oci::Digest;
 pub(crate) use usage::bytes_below;
 

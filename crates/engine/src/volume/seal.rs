@@ -109,8 +109,8 @@ fn said(tail: &[u8]) -> Option<Digest> {
 
 #[cfg(test)]
 mod tests {
-    use crate::image::tar_reader::TarReader;
-    use crate::image::tar_writer::TarWriter;
+    use stack_images::tar_reader::TarReader;
+    use stack_images::tar_writer::TarWriter;
 
     use super::*;
 

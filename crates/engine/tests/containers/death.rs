@@ -266,11 +266,8 @@ fn engine_cleans_up_after_an_interrupted_start() {
         let deadline = tokio::time::Instant::now() + PATIENCE;
         while again.is_none() {
             assert!(tokio::time::Instant::now() < deadline, "the first engine holds its store");
-            if stack_engine::image::ImageStore::open(
-                &settings.root.join("images"),
-                stack_engine::image::RegistryConfig::default(),
-            )
-            .is_ok()
+            if stack_images::ImageStore::open(&settings.root.join("images"), stack_images::RegistryConfig::default())
+                .is_ok()
             {
                 again = Some(open(&place, settings.clone()).await);
             }

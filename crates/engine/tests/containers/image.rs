@@ -10,9 +10,9 @@ use std::process::{Command, Stdio};
 
 use crate::support::{config, shell, with_host};
 use stack_engine::container::ContainerState;
-use stack_engine::image::{ImportChanges, LayerForm, RegistryConfig};
-use stack_engine::network::NetworkConfig;
 use stack_engine::{Engine, EngineConfig, RemoveOptions};
+use stack_images::{ImportChanges, LayerForm, RegistryConfig};
+use stack_network::NetworkConfig;
 
 fn archive() -> Vec<u8> {
     let mut tar = tar::Builder::new(Vec::new());

@@ -10,7 +10,7 @@ use stack_engine::container::{
     SeccompChoice,
 };
 use stack_engine::events::Happening;
-use stack_engine::network::NetworkEndpoint;
+use stack_network::NetworkEndpoint;
 
 #[test]
 fn namespaces_capabilities_and_paths() {

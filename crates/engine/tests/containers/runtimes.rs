@@ -8,7 +8,7 @@ use stack_engine::container::{
     ContainerConfig, ContainerMount, ContainerMountSource, ContainerState, CreateError, ExecCommand, ExecConfig,
     ExecState, NetworkMode, Resources, Ulimit,
 };
-use stack_engine::network::NetworkEndpoint;
+use stack_network::NetworkEndpoint;
 
 fn by_runc(line: &str) -> ContainerConfig {
     ContainerConfig { runtime: Some("runc".to_owned()), ..shell(line) }
@@ -116,7 +116,7 @@ fn networks_and_names() {
         let config = ContainerConfig {
             network_mode: NetworkMode::Networks,
             networks: vec![NetworkEndpoint {
-                name: stack_engine::network::USUAL_NETWORK.to_owned(),
+                name: stack_network::USUAL_NETWORK.to_owned(),
                 ..NetworkEndpoint::default()
             }],
             ..by_runc("ip -o -4 address show eth0; cat /etc/resolv.conf; echo ready; sleep 1000")

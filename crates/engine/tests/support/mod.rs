@@ -21,11 +21,11 @@ use stack_engine::container::{
     BoxFuture, ContainerConfig, ContainerId, ContainerState, ExitStatus, ImageDefaults, OverlayDirectories, RootError,
     RootImage, Roots,
 };
-use stack_engine::image::{ImageStore, RegistryConfig};
 use stack_engine::logs::LogQuery;
-use stack_engine::network::{NetworkConfig, Networks};
 use stack_engine::selinux::SelinuxMode;
 use stack_engine::{ContainersConfig, Engine, RemoveOptions};
+use stack_images::{ImageStore, RegistryConfig};
+use stack_network::{NetworkConfig, Networks};
 use tokio_stream::StreamExt;
 
 /// The timeout for every wait in these tests, generous enough for a busy machine.

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use bollard_stubs::models::{ContainerCreateBody, EndpointSettings, HostConfig};
 use stack_engine::container::{ContainerId, NetworkMode};
-use stack_engine::network::{MacAddress, NetworkEndpoint, NetworkRecord, PortBinding, Protocol};
+use stack_network::{MacAddress, NetworkEndpoint, NetworkRecord, PortBinding, Protocol};
 
 use super::isolation::other;
 use super::{Creation, CreationError, Reach, World, invalid};

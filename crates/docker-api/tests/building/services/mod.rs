@@ -7,7 +7,7 @@ mod outside;
 use std::sync::Arc;
 use std::time::Duration;
 
-use stack_engine::image::ImportChanges;
+use stack_images::ImportChanges;
 
 use crate::project::{Project, import_box};
 use crate::served::{Served, loopback_up, run, served};

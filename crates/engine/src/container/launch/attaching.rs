@@ -13,9 +13,9 @@ use crate::container::files::Surroundings;
 use crate::container::record::Record;
 use crate::container::shim::Shim;
 use crate::container::spec;
-use crate::dns::{Client, Layer, NAME_SERVER, ServeError, Sockets, Upstream};
-use crate::network::{Endpoint, GrantError, NetworkEndpoint, NetworkRequest, OverlayGrant, USUAL_NETWORK};
-use crate::overlay::{OverlayEndpoint, link_address};
+use stack_network::dns::{Client, Layer, NAME_SERVER, ServeError, Sockets, Upstream};
+use stack_network::overlay::{OverlayEndpoint, link_address};
+use stack_network::{Endpoint, GrantError, NetworkEndpoint, NetworkRequest, OverlayGrant, USUAL_NETWORK};
 
 impl Launcher {
     /// Attaches the container with this first process to its networks, and starts its DNS server.
