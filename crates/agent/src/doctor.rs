@@ -249,8 +249,8 @@ fn of_engine(engine: &Engine) -> Vec<Finding> {
     let told = engine.warnings().into_iter().chain(engine.networks().warnings());
     let mut findings: Vec<Finding> =
         told.map(|text| Finding::of("engine", Verdict::Warning, text, "see the stackd log for details")).collect();
-    let users = engine.user_namespaces();
-    if users.by_default && engine.user_namespaces_refusal().is_none() {
+    let users = engine.isolation().user_namespaces();
+    if users.by_default && engine.isolation().user_namespaces_error().is_none() {
         let text = format!("enabled for containers, with {} host ids starting at {}", users.ids.count, users.ids.first);
         findings.push(Finding::fine("user namespaces", text));
     }

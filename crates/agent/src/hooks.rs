@@ -42,9 +42,9 @@ async fn run_one(engine: &Engine, container: &ContainerId, hook: &Hook) -> Resul
         ..ExecConfig::default()
     };
     let refused = |error: &(dyn std::error::Error + 'static)| format!("cannot be run: {}", full_text(error));
-    let exec = engine.exec_create(container, config).await.map_err(|error| refused(&error))?;
-    engine.exec_start(&exec, None, None).await.map_err(|error| refused(&error))?;
-    match engine.exec_wait(&exec).await.map_err(|error| refused(&error))? {
+    let exec = engine.execs().create(container, config).await.map_err(|error| refused(&error))?;
+    engine.execs().start(&exec, None, None).await.map_err(|error| refused(&error))?;
+    match engine.execs().wait(&exec).await.map_err(|error| refused(&error))? {
         Some(0) => Ok(()),
         Some(code) => Err(format!("ended with exit code {code}")),
         None => Err("ended with an unknown status".to_owned()),

@@ -51,7 +51,7 @@ pub(crate) async fn path(
     Query(PathQuery { path }): Query<PathQuery>,
 ) -> Result<Json<PathView>, Refusal> {
     let container = container_of(&engine, &task)?;
-    engine.stat_path(&container.id, &path).await.map(|stat| Json(view(stat))).map_err(|error| refusal(&error))
+    engine.files().stat_path(&container.id, &path).await.map(|stat| Json(view(stat))).map_err(|error| refusal(&error))
 }
 
 /// Downloads a task's files as an archive.
@@ -61,7 +61,7 @@ pub(crate) async fn files(
     Query(PathQuery { path }): Query<PathQuery>,
 ) -> Result<Response, Refusal> {
     let container = container_of(&engine, &task)?;
-    engine.archive(&container.id, &path).await.map(|(_, archive)| tar(archive)).map_err(|error| refusal(&error))
+    engine.files().archive(&container.id, &path).await.map(|(_, archive)| tar(archive)).map_err(|error| refusal(&error))
 }
 
 /// Extracts an archive into a task's directory.
@@ -74,7 +74,7 @@ pub(crate) async fn put(
     let container = container_of(&engine, &task)?;
     let options = ExtractOptions { as_container_user: query.as_container_user, keeps_kinds: query.keeps_kinds };
     let mut body = reader(body);
-    engine.extract(&container.id, &query.path, options, &mut body).await.map_err(|error| refusal(&error))?;
+    engine.files().extract(&container.id, &query.path, options, &mut body).await.map_err(|error| refusal(&error))?;
     // Drain the body, or the client would see a broken connection.
     let _ = tokio::time::timeout(REST_TIME, tokio::io::copy(&mut body.take(REST), &mut tokio::io::sink())).await;
     Ok(Json(()))

@@ -89,8 +89,8 @@ async fn start_command(engine: Engine, task: String, body: Body) -> Result<Respo
         terminal_size: size,
     };
     let streams = Attach { input: config.input, output: attached, error: attached, replay: false };
-    let id = engine.exec_create(&container.id, config).await.map_err(|error| refusal(&error))?;
-    let started = engine.exec_start(&id, attached.then_some(streams), size).await;
+    let id = engine.execs().create(&container.id, config).await.map_err(|error| refusal(&error))?;
+    let started = engine.execs().start(&id, attached.then_some(streams), size).await;
     let (sender, answer) = outgoing();
     let ended = match started {
         Ok(Some(attachment)) => {
@@ -122,7 +122,7 @@ pub(crate) async fn attach(
     let view = serde_json::to_vec(&AttachedView { tty, input });
     let view = view.map_err(|error| Refusal::of(ErrorCode::Internal, &error))?;
     let streams = Attach { input, output: true, error: true, replay: false };
-    let attachment = engine.attach(&container.id, streams).await.map_err(|error| {
+    let attachment = engine.streams().attach(&container.id, streams).await.map_err(|error| {
         let code = match error {
             AttachError::Missing { .. } => ErrorCode::NotFound,
             AttachError::NotRunning { .. } => ErrorCode::Conflict,
@@ -151,7 +151,7 @@ pub(crate) async fn forward(
 ) -> Result<Response, Refusal> {
     let (wanted, incoming) = begin::<ForwardRequest>(body).await?;
     let container = running(&engine, &task)?;
-    let connection = engine.dial(&container.id, wanted.port).await.map_err(|error| match error {
+    let connection = engine.networking().dial(&container.id, wanted.port).await.map_err(|error| match error {
         DialError::Refused { port, source, .. } => {
             let message = format!("task {} does not accept connections on port {port}: {source}", container.name);
             Refusal::new(ErrorCode::Upstream, message)

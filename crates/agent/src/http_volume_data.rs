@@ -55,7 +55,12 @@ pub(crate) async fn backup(
     if !live {
         return crate::standby::staging::archive(&engine, &name, Form::Plain).await.map(tar);
     }
-    engine.archive_volume(&name, Consistency::Live, Form::Plain).await.map(tar).map_err(|error| refusal(&error))
+    engine
+        .volume_data()
+        .archive_volume(&name, Consistency::Live, Form::Plain)
+        .await
+        .map(tar)
+        .map_err(|error| refusal(&error))
 }
 
 pub(crate) async fn restore(
@@ -66,7 +71,8 @@ pub(crate) async fn restore(
 ) -> Result<Json<Option<String>>, Refusal> {
     let origin = Origin::Backup { keep: query.keep };
     let labels = serde_json::from_str(&query.labels).map_err(|error| Refusal::of(ErrorCode::BadRequest, &error))?;
-    let restored = engine.restore_volume(&name, labels, (query.generation, origin), &mut reader(body)).await;
+    let restored =
+        engine.volume_data().restore_volume(&name, labels, (query.generation, origin), &mut reader(body)).await;
     restored.map(Json).map_err(|error| refusal(&error))
 }
 
@@ -91,7 +97,12 @@ pub(crate) async fn transfer(
     if !sharing.take_offer(&name, asker, generation) {
         return Err(Refusal::new(ErrorCode::Forbidden, format!("volume `{name}` was not offered to host {asker}")));
     }
-    engine.archive_volume(&name, Consistency::Alone, Form::Plain).await.map(tar).map_err(|error| refusal(&error))
+    engine
+        .volume_data()
+        .archive_volume(&name, Consistency::Alone, Form::Plain)
+        .await
+        .map(tar)
+        .map_err(|error| refusal(&error))
 }
 
 /// Fetches a volume's data from another host. Returns once it is on disk and its digest is verified.
@@ -107,7 +118,7 @@ pub(crate) async fn fetch(
         Refusal::new(ErrorCode::Upstream, format!("could not fetch the data of volume `{name}`: {error}"))
     };
     let mut archive = StreamReader::new(opened.map_err(|error: io::Error| broken(&error))?);
-    let fetched = engine.restore_volume(&name, labels, (generation, Origin::Move), &mut archive).await;
+    let fetched = engine.volume_data().restore_volume(&name, labels, (generation, Origin::Move), &mut archive).await;
     fetched.map(|_| Json(())).map_err(|error| match error {
         // The source or the connection failed. The same data can be sent again.
         VolumeDataError::Archive(_)

@@ -126,7 +126,7 @@ pub(crate) async fn run(State(host): State<OneOff>, body: Body) -> Result<Respon
     relative.configure(&assigned.spec, &mut config).await.map_err(refusal)?;
     let config = adapted(config, run, task, joins);
     engine.create(Some(id.clone()), config).await.map_err(|error| Refusal::of(ErrorCode::Unprocessable, &error))?;
-    let attachment = engine.attach_patiently(&id, streams).await.map_err(|error| internal(&error))?;
+    let attachment = engine.streams().attach_with_backpressure(&id, streams).await.map_err(|error| internal(&error))?;
     let (sender, answer) = outgoing();
     let locks = relative.before_start(&id).await.map_err(refusal)?;
     // A client that disconnects must not cancel the start half-way.

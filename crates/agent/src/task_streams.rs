@@ -68,9 +68,9 @@ pub(crate) enum Process {
 impl Process {
     pub(crate) async fn resize(&self, engine: &Engine, size: TerminalSize) {
         let failure = match self {
-            Self::Command(id) => engine.exec_resize(id, size).await.err().map(|error| error.to_string()),
+            Self::Command(id) => engine.execs().resize(id, size).await.err().map(|error| error.to_string()),
             Self::Container(id) | Self::OneOff(id) => {
-                engine.resize(id, size).await.err().map(|error| error.to_string())
+                engine.streams().resize(id, size).await.err().map(|error| error.to_string())
             }
         };
         if let Some(failure) = failure {
@@ -80,7 +80,7 @@ impl Process {
 
     async fn signal(&self, engine: &Engine, number: i32) {
         let failure = match self {
-            Self::Command(id) => engine.exec_signal(id, number).await.err().map(|error| error.to_string()),
+            Self::Command(id) => engine.execs().signal(id, number).await.err().map(|error| error.to_string()),
             Self::Container(id) | Self::OneOff(id) => {
                 engine.kill(id, number).await.err().map(|error| error.to_string())
             }
@@ -93,15 +93,15 @@ impl Process {
     /// Waits for the exit. `None` if the exit code is unknown.
     async fn ended(&self, engine: &Engine) -> Option<i32> {
         match self {
-            Self::Command(id) => engine.exec_wait(id).await.ok().flatten(),
+            Self::Command(id) => engine.execs().wait(id).await.ok().flatten(),
             Self::Container(id) | Self::OneOff(id) => engine.wait(id).await.ok().map(|status| status.code),
         }
     }
 
     fn tell_detached(&self, engine: &Engine) {
         match self {
-            Self::Command(id) => engine.tell_exec_detached(id),
-            Self::Container(id) | Self::OneOff(id) => engine.tell_detached(id),
+            Self::Command(id) => engine.execs().emit_detached(id),
+            Self::Container(id) | Self::OneOff(id) => engine.streams().emit_detached(id),
         }
     }
 }
@@ -159,7 +159,7 @@ async fn end(engine: &Engine, process: &Process) {
         Process::Command(id) => {
             tracing::info!(exec = %id, "a command's client disconnected; stopping the command");
             process.signal(engine, nix::libc::SIGHUP).await;
-            if tokio::time::timeout(GRACE, engine.exec_wait(id)).await.is_err() {
+            if tokio::time::timeout(GRACE, engine.execs().wait(id)).await.is_err() {
                 process.signal(engine, nix::libc::SIGKILL).await;
             }
         }

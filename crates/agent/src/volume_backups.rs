@@ -183,6 +183,7 @@ pub(crate) async fn read(Path(name): Path<String>, Json(request): Json<BackupTar
 }
 
 pub(crate) async fn verify(State(engine): State<Engine>, body: Body) -> Result<Json<VerifiedBackupView>, Refusal> {
-    let (entries, has_digest) = engine.verify_archive(&mut reader(body)).await.map_err(|error| refusal(&error))?;
+    let (entries, has_digest) =
+        engine.volume_data().verify_archive(&mut reader(body)).await.map_err(|error| refusal(&error))?;
     Ok(Json(VerifiedBackupView { entries, has_digest }))
 }

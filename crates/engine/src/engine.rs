@@ -25,6 +25,7 @@ mod paths;
 mod shipping;
 mod socket_mounts;
 mod streams;
+mod subsystems;
 mod supervision;
 mod telling;
 mod users;
@@ -38,6 +39,8 @@ pub use image_files::{ImageFiles, ImageFilesError};
 use index::Index;
 pub use networking::ConnectError;
 pub use paths::ContainerPaths;
+pub use subsystems::{Emitter, Execs, Files, Isolation, LogForwarding, Networking, Streams, VolumeData};
+use subsystems::{ImageMounts, Supervisor};
 use telling::subject_of;
 pub use volume_data::{Consistency, Form, PausedVolumes};
 
@@ -240,7 +243,7 @@ impl Engine {
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         let mut all = locked(&self.inner.warnings).clone();
-        all.extend(self.log_troubles());
+        all.extend(self.log_forwarding().warnings());
         all.extend(self.inner.launcher.confining.apparmor.warning());
         all.extend(self.inner.launcher.confining.selinux.warning());
         all
@@ -345,7 +348,7 @@ impl Engine {
         id: Option<ContainerId>,
         mut config: ContainerConfig,
     ) -> Result<ContainerId, CreateError> {
-        config.hostname = config.hostname.take().or_else(|| self.hostname_of_network(&config));
+        config.hostname = config.hostname.take().or_else(|| self.networking().hostname_of_network(&config));
         let id = match id {
             Some(id) => id,
             None => hex::encode(rand::random::<[u8; 32]>()).parse()?,
@@ -356,7 +359,7 @@ impl Engine {
         }
         let image = self.inner.roots.image(&config.image).await.map_err(root)?;
         crate::container::check(&id, &config, &image.defaults)
-            .and_then(|()| self.check_users(&config))
+            .and_then(|()| self.isolation().check_users(&config))
             .map_err(|source| CreateError::Spec { id: id.clone(), source })?;
         self.inner.launcher.runtime(&id, &config).map_err(|source| CreateError::Spec { id: id.clone(), source })?;
         self.check_realtime(&config.resources).map_err(|source| CreateError::Spec { id: id.clone(), source })?;
@@ -365,8 +368,8 @@ impl Engine {
         }
         let apparmor = &self.inner.launcher.confining.apparmor;
         apparmor.check(&config).map_err(|source| CreateError::AppArmor { id: id.clone(), source })?;
-        self.selinux().check(&config).map_err(|source| CreateError::Selinux { id: id.clone(), source })?;
-        let mounted_images = self.find_mounted(&config).await.map_err(root)?;
+        self.isolation().selinux().check(&config).map_err(|source| CreateError::Selinux { id: id.clone(), source })?;
+        let mounted_images = self.image_mounts().find_mounted(&config).await.map_err(root)?;
         let mut record = Record {
             id: id.clone(),
             config,
@@ -402,6 +405,7 @@ impl Engine {
                 return Err(CreateError::NameTaken { name: name.clone(), other: other.clone() });
             }
             record.selinux = self
+                .isolation()
                 .labels_among(&containers, &record)
                 .map_err(|source| CreateError::Selinux { id: id.clone(), source })?;
             locked(&slot.data).record = Arc::new(record.clone());
@@ -414,7 +418,7 @@ impl Engine {
             crash_point!("create.begun");
             record.overlay =
                 self.inner.roots.prepare(id.as_str(), &image.digest, record.config.storage_size).await.map_err(root)?;
-            self.find_layers(&mut record.mounted_images).await.map_err(root)?;
+            self.image_mounts().find_layers(&mut record.mounted_images).await.map_err(root)?;
             crash_point!("create.snapshot");
             self.save(&record).await.map_err(|source| CreateError::Record { id: id.clone(), source })
         }
@@ -430,7 +434,7 @@ impl Engine {
             return Err(error);
         }
         locked(&slot.data).record = Arc::new(record);
-        self.tell(&id, EventKind::Created);
+        self.emitter().emit(&id, EventKind::Created);
         crash_point!("create.made");
         Ok(id)
     }
@@ -523,10 +527,10 @@ impl Engine {
                 drop(alone);
                 // Connect the clients that attached during the start.
                 slot.waiting.connect(self.inner.launcher.run_directory(id)).await;
-                self.tell_surroundings(&record, true);
-                self.tell(id, EventKind::Started);
-                self.ship(&slot);
-                self.supervise(Arc::clone(&slot), shim, Some(child), pid, started_at);
+                self.emitter().network_changes(&record, true);
+                self.emitter().emit(id, EventKind::Started);
+                self.log_forwarding().start(&slot);
+                self.supervisor().supervise(Arc::clone(&slot), shim, Some(child), pid, started_at);
                 crash_point!("start.supervised");
                 Ok(())
             }
@@ -546,9 +550,9 @@ impl Engine {
                 if again {
                     self.restart_by_policy(&slot, &status);
                 }
-                self.record_end(&slot, status).await;
+                self.supervisor().record_end(&slot, status).await;
                 drop(alone);
-                self.remove_if_asked(&slot);
+                self.supervisor().remove_if_asked(&slot);
                 Err(error)
             }
         }
@@ -563,10 +567,10 @@ impl Engine {
         let id = record.id.clone();
         let mut phases = Phases::begin();
         let prepared = {
-            let (joined, users) = self.joined(record)?;
+            let (joined, users) = self.streams().joined(record)?;
             record.users = users.as_ref().map(|users| users.ids);
-            self.label_again(slot, record)?;
-            self.mount_for_start(record)?;
+            self.isolation().relabel(slot, record)?;
+            self.image_mounts().mount_for_start(record)?;
             let (launcher, record) = (self.inner.launcher.clone(), record.clone());
             tokio::task::spawn_blocking(move || launcher.prepare(&record, joined, users)).await.map_err(|error| {
                 StartError::Shim { id: id.clone(), what: "prepare the start", source: io::Error::other(error) }
@@ -661,7 +665,7 @@ impl Engine {
         locked(&self.inner.containers).remove(id);
         drop(alone);
         slot.waiting.dismiss();
-        self.tell_of(id, EventKind::Removed, subject_of(&record));
+        self.emitter().emit_for(id, EventKind::Removed, subject_of(&record));
         Ok(())
     }
 
@@ -764,7 +768,7 @@ impl Engine {
         let ContainerState::Running { pid, .. } = slot.current() else {
             return Err(ExecError::NotRunning { id: id.clone() });
         };
-        self.check_awake(&slot).await?;
+        self.execs().check_awake(&slot).await?;
         crate::container::run_command(&self.inner.launcher, &slot.record(), pid, command).await
     }
 

@@ -15,6 +15,7 @@ pub mod volume;
 
 pub use confinement::{apparmor, cdi, cgroup, seccomp, selinux};
 pub use engine::{
-    ConnectError, Consistency, ContainerChange, ContainerPaths, ContainersConfig, Difference, Engine, EngineConfig,
-    Form, ImageFiles, ImageFilesError, PausedVolumes, RemoveOptions,
+    ConnectError, Consistency, ContainerChange, ContainerPaths, ContainersConfig, Difference, Emitter, Engine,
+    EngineConfig, Execs, Files, Form, ImageFiles, ImageFilesError, Isolation, LogForwarding, Networking, PausedVolumes,
+    RemoveOptions, Streams, VolumeData,
 };

@@ -614,8 +614,8 @@ impl Daemon {
             twin,
         };
         let guests = Guests::new(networks.clone());
-        guests.begin_with(self.engine.guests());
-        self.engine.set_between_hosts(Arc::new(guests.clone()));
+        guests.begin_with(self.engine.networking().standalone_containers());
+        self.engine.networking().apply_overlay(Arc::new(guests.clone()));
         let session =
             Session::new(config, ledger, contact, wake, report_receiver, networks, files, keys, metrics, guests);
         let session = Arc::new(session);
@@ -640,7 +640,7 @@ impl Daemon {
             self.set_controller(None, Some("this host is leaving its cluster".to_owned())).await;
             controller.shutdown().await;
         }
-        self.engine.leave_cluster();
+        self.engine.networking().leave_cluster();
         let host = self.member.lock().await.as_mut().and_then(|member| member.host.take());
         if let Some(host) = host
             && let Err(error) = host.apply_networks(&HostNetworks::default()).await

@@ -17,7 +17,7 @@ const INHERITED: &str = "stack.inherited-volumes";
 /// A container's own and inherited anonymous volumes.
 pub(crate) fn of(engine: &Engine, container: &Container) -> Vec<ContainerVolume> {
     let inherited = container.config.labels.get(INHERITED).map_or("", String::as_str);
-    let mut all = engine.volumes_of(&container.id);
+    let mut all = engine.files().volumes_of(&container.id);
     all.retain(|volume| volume.anonymous || inherited.split(',').any(|name| name == volume.name));
     all
 }

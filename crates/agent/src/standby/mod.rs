@@ -119,7 +119,7 @@ impl Source<'_> {
         check: impl Fn() -> Result<(), CopyError>,
     ) -> Result<Duration, CopyError> {
         let start = Instant::now();
-        let paused = Handle::current().block_on(self.engine.pause_volumes(self.names))?;
+        let paused = Handle::current().block_on(self.engine.volume_data().pause_volumes(self.names))?;
         let is_late = || start.elapsed() > max_pause;
         let read =
             check().and_then(|()| self.scan(&is_late, |scanner| scanner.pass(index, Writers::Stopped, true, sink)));

@@ -227,7 +227,7 @@ pub(crate) async fn set_aside(
     Json(SetAsideRequest { until }): Json<SetAsideRequest>,
 ) -> Result<Json<()>, Refusal> {
     let work = move |_| match engine.volumes().inspect(&name) {
-        Ok(volume) if volume.generation <= until => Ok(engine.set_volume_aside(&name)?),
+        Ok(volume) if volume.generation <= until => Ok(engine.volume_data().set_volume_aside(&name)?),
         Ok(_) | Err(VolumeError::Missing { .. }) => Ok(()),
         Err(error) => Err(VolumeDataError::from(error).into()),
     };

@@ -186,7 +186,10 @@ impl Sender {
                 spool.send(&mut index, encoder)?;
             }
             RoundMode::Stopped => {
-                let _locks = names.iter().map(|name| self.engine.lock_volume(name)).collect::<Result<Vec<_>, _>>()?;
+                let _locks = names
+                    .iter()
+                    .map(|name| self.engine.volume_data().lock_volume(name))
+                    .collect::<Result<Vec<_>, _>>()?;
                 check()?;
                 source.scan(&|| false, |scanner| scanner.pass(&mut index, Writers::Stopped, true, encoder))?;
             }

@@ -52,7 +52,7 @@ pub(crate) async fn archive(engine: &Engine, name: &str, form: Form) -> Result<A
         }
         Err(error) => return Err(error.into()),
     }
-    Ok(engine.archive_volume(name, Consistency::Paused, form).await.map_err(CopyError::from)?)
+    Ok(engine.volume_data().archive_volume(name, Consistency::Paused, form).await.map_err(CopyError::from)?)
 }
 
 /// Returns `None` if a copy would not shorten the pause.
@@ -63,7 +63,7 @@ fn stage(
     cancelled: &CancellationToken,
 ) -> Result<Option<ArchiveStream>, CopyError> {
     let id = engine.volumes().inspect_local(&name)?.id();
-    if !engine.is_volume_running(&name) || !has_reliable_stamps(File::open(engine.volumes().root())?) {
+    if !engine.volume_data().is_volume_running(&name) || !has_reliable_stamps(File::open(engine.volumes().root())?) {
         return Ok(None);
     }
     let directory = engine.volumes().scratch_directory().map_err(SyncError::Stream)?;
@@ -78,5 +78,5 @@ fn stage(
     if cancelled.is_cancelled() {
         return Err(VolumeDataError::Interrupted.into());
     }
-    Ok(Some(Engine::archive_copy(directory, name, id, form)))
+    Ok(Some(stack_engine::VolumeData::archive_copy(directory, name, id, form)))
 }

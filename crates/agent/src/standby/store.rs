@@ -113,7 +113,7 @@ impl<'a> Stored<'a> {
                 return Err(CopyError::NoCopy(name.clone()));
             }
             if present.is_some() {
-                engine.set_volume_aside(name)?;
+                engine.volume_data().set_volume_aside(name)?;
             }
             self.volumes.adopt(name, &directory, &volume.labels, volume.identity.id, generation)?;
             has_promoted = true;

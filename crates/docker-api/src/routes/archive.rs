@@ -41,7 +41,8 @@ pub async fn head(
 ) -> Result<Response, ApiError> {
     let path = path(&parameters)?;
     let container = daemon.container(&name)?;
-    let stat = daemon.engine.stat_path(&container.id, &path).await.map_err(|error| ApiError::copy(error, &name))?;
+    let stat =
+        daemon.engine.files().stat_path(&container.id, &path).await.map_err(|error| ApiError::copy(error, &name))?;
     Ok(with_stat(StatusCode::OK.into_response(), &stat))
 }
 
@@ -50,7 +51,7 @@ pub async fn get(State(daemon): State<Daemon>, Name(name): Name, parameters: Par
     let path = path(&parameters)?;
     let container = daemon.container(&name)?;
     let (stat, stream) =
-        daemon.engine.archive(&container.id, &path).await.map_err(|error| ApiError::copy(error, &name))?;
+        daemon.engine.files().archive(&container.id, &path).await.map_err(|error| ApiError::copy(error, &name))?;
     Ok(with_stat(archived(stream), &stat))
 }
 
@@ -79,12 +80,17 @@ async fn extract(
         as_container_user: parameters.flag("copyUIDGID"),
         keeps_kinds: parameters.flag("noOverwriteDirNonDir"),
     };
-    daemon.engine.extract(&container.id, &path, options, body).await.map_err(|error| ApiError::copy(error, name))
+    daemon
+        .engine
+        .files()
+        .extract(&container.id, &path, options, body)
+        .await
+        .map_err(|error| ApiError::copy(error, name))
 }
 
 /// `GET /containers/{id}/export`: the whole file system.
 pub async fn export(State(daemon): State<Daemon>, Name(name): Name) -> Result<Response, ApiError> {
     let container = daemon.container(&name)?;
-    let stream = daemon.engine.export(&container.id).await.map_err(|error| ApiError::copy(error, &name))?;
+    let stream = daemon.engine.files().export(&container.id).await.map_err(|error| ApiError::copy(error, &name))?;
     Ok(archived(stream))
 }

@@ -213,7 +213,8 @@ pub async fn attach(
     let asked = AttachRequest::decode(&parameters, &container)?;
     let tty = container.config.tty;
     let framing = if tty { Framing::Raw } else { Framing::Multiplexed };
-    let attachment = if asked.stream { Some(daemon.engine.attach(&container.id, asked.wanted).await?) } else { None };
+    let attachment =
+        if asked.stream { Some(daemon.engine.streams().attach(&container.id, asked.wanted).await?) } else { None };
     let hijack = Hijack::of(&mut request);
     let rules = InputRules {
         // A client can send input only on a hijacked connection.
@@ -236,7 +237,7 @@ pub async fn attach(
                 Some(attachment) => {
                     let ended = container_ended(&engine, &container);
                     if carry(reader, writer, attachment, framing, rules, ended).await == Left::Detached {
-                        engine.tell_detached(&container.id);
+                        engine.streams().emit_detached(&container.id);
                     }
                 }
                 None => {
@@ -258,7 +259,8 @@ pub async fn attach_socket(
     let upgrade = upgrade.map_err(|refused| ApiError::WebSocket { problem: refused.body_text() })?;
     let container = daemon.container(&name)?;
     let asked = AttachRequest::decode(&parameters, &container)?;
-    let attachment = if asked.stream { Some(daemon.engine.attach(&container.id, asked.wanted).await?) } else { None };
+    let attachment =
+        if asked.stream { Some(daemon.engine.streams().attach(&container.id, asked.wanted).await?) } else { None };
     let tty = container.config.tty;
     let rules = InputRules {
         wanted: asked.wanted.input,
@@ -285,7 +287,7 @@ pub async fn attach_socket(
             let _ = writer.shutdown().await;
         }
         if left == Left::Detached {
-            engine.tell_detached(&container.id);
+            engine.streams().emit_detached(&container.id);
         }
         if let Err(error) = messages.await {
             tracing::debug!(%error, "a client's WebSocket failed");
@@ -355,7 +357,7 @@ pub async fn resize(
     if !matches!(container.state, ContainerState::Running { .. }) {
         return Err(ApiError::NotRunning { name: container.id.to_string() });
     }
-    daemon.engine.resize(&container.id, size).await?;
+    daemon.engine.streams().resize(&container.id, size).await?;
     Ok(StatusCode::OK)
 }
 

@@ -104,7 +104,8 @@ impl Daemon {
                     .attachment(container.id.as_str())
                     .filter(|_| !has_exited)
                     .unwrap_or_default();
-                let execs = self.engine.execs_of(&container.id).iter().map(|exec| exec.id.to_string()).collect();
+                let execs =
+                    self.engine.execs().of_container(&container.id).iter().map(|exec| exec.id.to_string()).collect();
                 let image_bytes = known.as_ref().map_or(0, |(image, _)| image.size_bytes);
                 let linked = container.config.links.iter();
                 let linked = linked.filter_map(|(other, _)| Some(self.engine.inspect(other)?.name)).collect();
@@ -112,7 +113,7 @@ impl Daemon {
                     default_runtime: default_runtime(self.engine.runtimes()),
                     linked,
                     names_by_links: Vec::new(),
-                    paths: self.engine.paths_of(&container.id),
+                    paths: self.engine.files().paths_of(&container.id),
                     execs,
                     image_bytes,
                     image: image.unwrap_or_default(),
@@ -215,7 +216,7 @@ pub async fn start(
     if container.restarting || matches!(container.state, ContainerState::Running { .. } | ContainerState::Starting) {
         return Ok(StatusCode::NOT_MODIFIED);
     }
-    daemon.engine.reach_log_endpoint(&container.id).await?;
+    daemon.engine.log_forwarding().check_endpoint(&container.id).await?;
     daemon.engine.start(&container.id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
@@ -346,7 +347,7 @@ pub async fn prune(
             Err(error) => return Err(error.into()),
         }
     }
-    daemon.engine.tell_pruned(Pruned::Containers, freed);
+    daemon.engine.emitter().pruned(Pruned::Containers, freed);
     Ok(Json(ContainerPruneResponse { containers_deleted: Some(removed), space_reclaimed: Some(signed(freed)) }))
 }
 

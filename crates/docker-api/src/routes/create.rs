@@ -67,7 +67,7 @@ impl Daemon {
             let name = text.rsplit_once(':').map_or(text.as_str(), |(name, _)| name);
             let Ok(source) = select::container(&self.engine.meant_by(name), name) else { continue };
             if source.starts == 0
-                && let Err(error) = self.engine.stat_path(&source.id, "/").await
+                && let Err(error) = self.engine.files().stat_path(&source.id, "/").await
             {
                 tracing::warn!(container = %source.id, %error, "cannot populate the volumes of a data container");
             }

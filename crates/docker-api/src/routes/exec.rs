@@ -91,7 +91,7 @@ pub async fn create(
         detach_keys: nonempty(asked.detach_keys),
         terminal_size: terminal_size(asked.console_size.as_deref()),
     };
-    let id = daemon.engine.exec_create(&container.id, config).await?;
+    let id = daemon.engine.execs().create(&container.id, config).await?;
     Ok((StatusCode::CREATED, Json(Made { id: id.to_string() })))
 }
 
@@ -107,7 +107,7 @@ fn refusal(error: &ExecError) -> String {
 
 fn find(daemon: &Daemon, id: &str) -> Result<Exec, ApiError> {
     let missing = || ApiError::NoSuchExec { id: id.chars().take(80).collect() };
-    daemon.engine.exec_inspect(&exec_id(id)?).ok_or_else(missing)
+    daemon.engine.execs().inspect(&exec_id(id)?).ok_or_else(missing)
 }
 
 /// `POST /exec/{id}/start`.
@@ -133,7 +133,7 @@ pub async fn start(
     let console = terminal_size(asked.console_size.as_deref()).or(exec.config.terminal_size);
     let console = console.filter(|_| exec.config.tty);
     if asked.detach.unwrap_or(false) {
-        daemon.engine.exec_start(&exec.id, None, console).await?;
+        daemon.engine.execs().start(&exec.id, None, console).await?;
         return Ok(StatusCode::OK.into_response());
     }
     let config = exec.config.clone();
@@ -145,14 +145,14 @@ pub async fn start(
     let engine = daemon.engine.clone();
     Ok(Hijack::of(&mut request).serve(framing, version, move |reader, mut writer| {
         Box::pin(async move {
-            match engine.exec_start(&exec.id, Some(wanted), console).await {
+            match engine.execs().start(&exec.id, Some(wanted), console).await {
                 Ok(Some(attachment)) => {
                     let ended = async {
                         // An exec that is no longer tracked has exited.
-                        let _ = engine.exec_wait(&exec.id).await;
+                        let _ = engine.execs().wait(&exec.id).await;
                     };
                     if carry(reader, writer, attachment, framing, rules, ended).await == Left::Detached {
-                        engine.tell_exec_detached(&exec.id);
+                        engine.execs().emit_detached(&exec.id);
                     }
                 }
                 Ok(None) => {}
@@ -180,7 +180,7 @@ pub async fn resize(
     if !matches!(running, Some(ContainerState::Running { .. })) {
         return Err(ApiError::NotRunning { name: exec.container.to_string() });
     }
-    daemon.engine.exec_resize(&exec.id, size).await?;
+    daemon.engine.execs().resize(&exec.id, size).await?;
     Ok(StatusCode::OK)
 }
 

@@ -328,7 +328,7 @@ pub async fn prune(State(daemon): State<Daemon>, parameters: Parameters) -> Resu
     }
     let in_use = |digest: &stack_oci::Digest| kept.contains(digest.as_str()).then(String::new);
     let removed = daemon.engine.images().prune(scope, &in_use).await?;
-    daemon.engine.tell_pruned(Pruned::Images, removed.freed_bytes);
+    daemon.engine.emitter().pruned(Pruned::Images, removed.freed_bytes);
     let mut rows: Vec<_> = removed.untagged.iter().map(|name| gone(Some(name), None)).collect();
     rows.extend(removed.deleted.iter().map(|digest| gone(None, ids.get(digest).cloned())));
     let rows = (!rows.is_empty()).then_some(rows);

@@ -87,7 +87,11 @@ pub async fn logs(
     if logging.driver.as_deref() == Some("none") || !logging.is_readable() {
         return Err(ApiError::LogNotReadable);
     }
-    let details = if parameters.flag("details") { daemon.engine.log_details(&container.id) } else { BTreeMap::new() };
+    let details = if parameters.flag("details") {
+        daemon.engine.log_forwarding().details(&container.id)
+    } else {
+        BTreeMap::new()
+    };
     let framing = if container.config.tty { Framing::Raw } else { Framing::Multiplexed };
     let lines = Lines { details: details_text(&details, parameters.flag("details")), ..Lines::default() };
     let records = daemon.engine.logs(&container.id, request.query.clone());

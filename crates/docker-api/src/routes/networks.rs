@@ -325,7 +325,7 @@ pub async fn prune(
             Err(error) => return Err(error.into()),
         }
     }
-    daemon.engine.tell_pruned(Pruned::Networks, 0);
+    daemon.engine.emitter().pruned(Pruned::Networks, 0);
     Ok(Json(NetworkPruneResponse { networks_deleted: Some(removed) }))
 }
 
@@ -351,7 +351,7 @@ pub async fn connect(
             None => endpoint(&network, &settings, found.status.as_ref().map(|status| &status.network))?,
         },
     };
-    daemon.engine.connect(&container.id, wanted).await?;
+    daemon.engine.networking().connect(&container.id, wanted).await?;
     Ok(StatusCode::OK)
 }
 
@@ -377,6 +377,6 @@ pub async fn disconnect(
     if on_other {
         return Err(stack_engine::ConnectError::NotConnected { id: container.id, network }.into());
     }
-    daemon.engine.disconnect(&container.id, &network).await?;
+    daemon.engine.networking().disconnect(&container.id, &network).await?;
     Ok(StatusCode::OK)
 }

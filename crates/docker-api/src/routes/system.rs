@@ -59,10 +59,10 @@ pub async fn info(
         warnings.extend(catalogue.problems().into_iter().map(|problem| format!("CDI: {problem}")));
         let hardware = Hardware {
             apparmor: daemon.engine.apparmor().is_enforced(),
-            selinux: daemon.engine.selinux().is_labelling(),
+            selinux: daemon.engine.isolation().selinux().is_labelling(),
             cdi_directories: directories.iter().map(|directory| directory.display().to_string()).collect(),
             devices: catalogue.names().map(str::to_owned).collect(),
-            users: daemon.engine.user_namespaces(),
+            users: daemon.engine.isolation().user_namespaces(),
         };
         let (groups, others) = (daemon.engine.hierarchies(), daemon.engine.runtimes());
         let info = system::info(&daemon.info, &Host::read(), counts, groups, others, hardware, warnings);

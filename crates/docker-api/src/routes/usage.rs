@@ -108,7 +108,7 @@ pub async fn top(
     blocking(move || {
         let pids = daemon.engine.pids(&container.id);
         let rows: Vec<Vec<String>> = pids.into_iter().filter_map(|pid| top::row(pid, &columns)).collect();
-        daemon.engine.tell_top(&container.id);
+        daemon.engine.emitter().top(&container.id);
         Ok(Json(json!({ "Titles": columns.titles(), "Processes": rows })))
     })
     .await
@@ -237,7 +237,7 @@ pub async fn changes(State(daemon): State<Daemon>, Name(name): Name) -> Result<R
             Some(changes) => changes.write(path, difference),
             None => Err(io::ErrorKind::BrokenPipe.into()),
         };
-        let found = daemon.engine.differences(&container.id, tell).await;
+        let found = daemon.engine.files().differences(&container.id, tell).await;
         found.ok_or(ApiError::NoSuchContainer { name })?.map_err(ApiError::Changes)?;
         let whole = changes.lock().unwrap_or_else(PoisonError::into_inner).take();
         // Finish the list only if it was started.

@@ -152,7 +152,7 @@ pub async fn prune(
                 Err(error) => return Err(error.into()),
             }
         }
-        daemon.engine.tell_pruned(Pruned::Volumes, freed);
+        daemon.engine.emitter().pruned(Pruned::Volumes, freed);
         Ok(Json(VolumePruneResponse { volumes_deleted: Some(removed), space_reclaimed: Some(signed(freed)) }))
     })
     .await

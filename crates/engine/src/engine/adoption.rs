@@ -11,7 +11,8 @@ use stack_faults::full_text;
 use stack_shim::protocol::{Request, Response, State};
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::{Engine, RemoveOptions, Slot, locked, now, report};
+use super::Supervisor;
+use super::{RemoveOptions, Slot, locked, now, report};
 use crate::cgroup;
 use crate::container::{
     ContainerId, ContainerState, OpenError, Record, RecordedState, Resources, Shim, is_absent, is_own_want, name_client,
@@ -36,18 +37,18 @@ enum Found {
     Silent,
 }
 
-impl Engine {
+impl Supervisor<'_> {
     /// Kills containers with damaged records, since their configuration, addresses, ports and owner are unknown, and
     /// moves their directories aside. Returns warnings for the administrator.
-    pub(super) async fn end_damaged(&self, damaged: Vec<(ContainerId, String)>) -> Vec<String> {
+    pub(super) async fn end_damaged(self, damaged: Vec<(ContainerId, String)>) -> Vec<String> {
         let mut warnings = Vec::new();
         for (id, problem) in damaged {
-            crate::container::kill_shims_of("run", &self.inner.launcher.run_directory(&id));
+            crate::container::kill_shims_of("run", &self.engine.inner.launcher.run_directory(&id));
             let groups =
-                cgroup::plan(&self.inner.launcher.hierarchies, id.as_str(), &Resources::default(), &[]).cgroups;
-            let failures = self.inner.launcher.clear(&id, &groups).await;
+                cgroup::plan(&self.engine.inner.launcher.hierarchies, id.as_str(), &Resources::default(), &[]).cgroups;
+            let failures = self.engine.inner.launcher.clear(&id, &groups).await;
             report(&id, &failures);
-            let outcome = match self.inner.launcher.records.set_aside(&id, now()) {
+            let outcome = match self.engine.inner.launcher.records.set_aside(&id, now()) {
                 Ok(place) => {
                     format!("its directory was kept as {}; remove it when it is no longer needed", place.display())
                 }
@@ -61,13 +62,13 @@ impl Engine {
     }
 
     /// Removes containers whose creation was interrupted. No client has seen them.
-    pub(super) async fn clear_unfinished(&self, unfinished: Vec<ContainerId>) {
+    pub(super) async fn clear_unfinished(self, unfinished: Vec<ContainerId>) {
         for id in unfinished {
             let mut failures = Vec::new();
-            failures.extend(self.inner.roots.remove(id.as_str()).await.err().map(|error| full_text(&error)));
+            failures.extend(self.engine.inner.roots.remove(id.as_str()).await.err().map(|error| full_text(&error)));
             // Remove the directory last, since it is how the other leftovers are found.
             if failures.is_empty() {
-                failures.extend(self.inner.launcher.records.remove(&id).err().map(|error| full_text(&error)));
+                failures.extend(self.engine.inner.launcher.records.remove(&id).err().map(|error| full_text(&error)));
             }
             report(&id, &failures);
         }
@@ -79,11 +80,11 @@ impl Engine {
     /// # Errors
     /// Fails if this process lacks the resources to query a shim, such as file descriptors. The container keeps
     /// running.
-    pub(super) async fn adopt(&self, known: Vec<Record>, patience: Duration) -> Result<(), OpenError> {
+    pub(super) async fn adopt(self, known: Vec<Record>, patience: Duration) -> Result<(), OpenError> {
         let deadline = Instant::now() + patience;
         let questions = known.into_iter().map(|record| async move {
             let found = match &record.state {
-                RecordedState::Started => find(&self.inner.launcher.run_directory(&record.id), deadline)
+                RecordedState::Started => find(&self.engine.inner.launcher.run_directory(&record.id), deadline)
                     .await
                     .map_err(|source| OpenError::Shim { id: record.id.clone(), source })?,
                 RecordedState::Created | RecordedState::Exited(_) | RecordedState::Removing => Found::Ended,
@@ -101,40 +102,40 @@ impl Engine {
                         seconds = patience.as_secs(),
                         "its shim is not responding; killing the container"
                     );
-                    crate::container::kill_shims_of("run", &self.inner.launcher.run_directory(&record.id));
+                    crate::container::kill_shims_of("run", &self.engine.inner.launcher.run_directory(&record.id));
                     silent.insert(record.id.clone());
                     ended.push(record);
                 }
             }
         }
         let ids: Vec<String> = live.iter().map(|(record, ..)| record.id.to_string()).collect();
-        if let Err(error) = self.inner.launcher.networking.networks.adopt(&ids).await {
+        if let Err(error) = self.engine.inner.launcher.networking.networks.adopt(&ids).await {
             tracing::warn!(error = full_text(&error), "could not fully restore the networks");
         }
         let on_overlays = live.iter().filter_map(|(record, _, pid, _)| {
             let mut endpoints = record.config.overlays.clone();
-            endpoints.extend(self.networks().attachment(record.id.as_str()).unwrap_or_default().between);
+            endpoints.extend(self.engine.networks().attachment(record.id.as_str()).unwrap_or_default().between);
             if endpoints.is_empty() {
                 return None;
             }
             let netns = std::fs::File::open(format!("/proc/{pid}/ns/net")).ok()?;
             Some(OverlayContainer { id: record.id.to_string(), netns, endpoints })
         });
-        self.inner.launcher.networking.overlay.adopt(on_overlays.collect());
+        self.engine.inner.launcher.networking.overlay.adopt(on_overlays.collect());
         for (record, ..) in &live {
             for volume in crate::container::volumes(&record.id, &record.config, &record.image) {
-                if let Err(error) = self.volumes().mount(&volume.name, record.id.as_str()) {
+                if let Err(error) = self.engine.volumes().mount(&volume.name, record.id.as_str()) {
                     tracing::warn!(container = %record.id, error = full_text(&error), "a volume is missing");
                 }
             }
         }
-        for failure in self.volumes().sweep() {
+        for failure in self.engine.volumes().sweep() {
             tracing::warn!(failure, "a volume is still mounted");
         }
         for (record, shim, pid, _) in &mut live {
             let Some(client) = name_client(&record.config) else { continue };
             let served = match std::fs::File::open(format!("/proc/{pid}/ns/net")) {
-                Ok(netns) => self.inner.launcher.resume_names(&record.id, &netns, client, shim).await.err(),
+                Ok(netns) => self.engine.inner.launcher.resume_names(&record.id, &netns, client, shim).await.err(),
                 Err(_ended) => None,
             };
             if let Some(error) = served {
@@ -146,7 +147,7 @@ impl Engine {
             }
         }
         for (record, _, pid, _) in &live {
-            let failures = self.settle(record, *pid).await;
+            let failures = self.engine.networking().settle(record, *pid).await;
             report(&record.id, &failures);
         }
         for (record, shim, pid, started_at) in live {
@@ -157,10 +158,10 @@ impl Engine {
             let slot = Arc::new(Slot::new(record, state));
             locked(&slot.data).paused = is_paused;
             let id = slot.record().id.clone();
-            locked(&self.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
-            self.ship(&slot);
+            locked(&self.engine.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
+            self.engine.log_forwarding().start(&slot);
             self.supervise(slot, shim, None, pid, started_at);
-            self.adopt_execs(&id).await;
+            self.engine.execs().adopt(&id).await;
         }
         let mut settled = Vec::new();
         for mut record in ended {
@@ -168,17 +169,17 @@ impl Engine {
             let volumes = !record.keeps_volumes;
             let before = record.state.clone();
             if record.state == RecordedState::Started {
-                let status = match self.inner.launcher.records.exit(&record.id, record.starts) {
+                let status = match self.engine.inner.launcher.records.exit(&record.id, record.starts) {
                     Some(exit) => crate::container::exit_status(&exit),
                     None if silent.contains(&record.id) => Record::silent_end(now(), patience),
                     None => Record::unknown_end(now()),
                 };
                 record.state = RecordedState::Exited(status);
             }
-            let failures = self.inner.launcher.clear(&record.id, &record.cgroups).await;
+            let failures = self.engine.inner.launcher.clear(&record.id, &record.cgroups).await;
             report(&record.id, &failures);
             if record.state != before
-                && let Err(error) = self.inner.launcher.records.save(&record)
+                && let Err(error) = self.engine.inner.launcher.records.save(&record)
             {
                 tracing::warn!(container = %record.id, error = full_text(&error), "could not record the exit");
             }
@@ -190,27 +191,27 @@ impl Engine {
             let id = record.id.clone();
             let ended = matches!(state, ContainerState::Exited(_));
             let slot = Arc::new(Slot::new(record, state));
-            locked(&self.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
+            locked(&self.engine.inner.containers).insert(id.clone(), slot.record().name(), Arc::clone(&slot));
             if ended {
                 // Its last log output may not have been forwarded yet.
-                self.ship(&slot);
+                self.engine.log_forwarding().start(&slot);
                 self.remove_if_asked(&slot);
                 settled.push((Arc::clone(&slot), before));
             }
-            if removing && let Err(error) = self.remove(&id, RemoveOptions { force: true, volumes }).await {
+            if removing && let Err(error) = self.engine.remove(&id, RemoveOptions { force: true, volumes }).await {
                 tracing::warn!(container = %id, error = full_text(&error), "could not complete a removal");
             }
         }
-        self.start_with_daemon(&settled);
+        self.engine.start_with_daemon(&settled);
         Ok(())
     }
 }
 
-impl Engine {
+impl Supervisor<'_> {
     /// Completes changes to a running container that a crash may have interrupted: applies the limits in its record,
     /// and resumes it if it was paused for a commit.
-    async fn complete_change(&self, record: &Record) {
-        let (launcher, record) = (self.inner.launcher.clone(), record.clone());
+    async fn complete_change(self, record: &Record) {
+        let (launcher, record) = (self.engine.inner.launcher.clone(), record.clone());
         let work = move || {
             let id = &record.id;
             if let Err(error) = launcher.limit(&record, &record.config.resources) {

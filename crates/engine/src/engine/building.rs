@@ -35,7 +35,7 @@ impl Engine {
         let (engine, record) = (self.clone(), slot.record());
         let work = move || {
             let _guard = guard;
-            engine.mount_layers(&record).map_err(image::CommitError::Changes)?;
+            engine.image_mounts().mount_layers(&record).map_err(image::CommitError::Changes)?;
             let targets: Vec<PathBuf> =
                 mount_points.iter().flat_map(|path| path.ancestors()).map(PathBuf::from).collect();
             let ignored = Ignored { start: record.starts > 0, marks: false, targets: &targets };

@@ -78,7 +78,7 @@ impl Engine {
             .map_err(|source| PauseError::Kernel { id: id.clone(), source })?;
         crash_point!("pause.frozen");
         locked(&slot.data).paused = paused;
-        self.tell(id, if paused { EventKind::Paused } else { EventKind::Unpaused });
+        self.emitter().emit(id, if paused { EventKind::Paused } else { EventKind::Unpaused });
         Ok(())
     }
 
@@ -89,7 +89,7 @@ impl Engine {
         }
         let record = slot.record();
         match cgroup::freeze(&record.cgroups, false) {
-            Ok(()) => self.tell(&record.id, EventKind::Unpaused),
+            Ok(()) => self.emitter().emit(&record.id, EventKind::Unpaused),
             Err(error) => tracing::warn!(container = %record.id, %error, "could not resume a paused container"),
         }
     }
@@ -122,12 +122,12 @@ impl Engine {
             return Err(RenameError::Record { id: id.clone(), source });
         }
         crash_point!("rename.recorded");
-        self.tell_guest_names(id, &locked(&slot.data).record.clone());
+        self.networking().update_standalone_names(id, &locked(&slot.data).record.clone());
         if let Err(error) = self.networks().rename(id.as_str(), name) {
             tracing::warn!(container = %id, error = stack_faults::full_text(&error), "its network records still have its previous name");
         }
         crash_point!("rename.told");
-        self.tell(id, EventKind::Renamed { before });
+        self.emitter().emit(id, EventKind::Renamed { before });
         Ok(())
     }
 
@@ -172,7 +172,7 @@ impl Engine {
         self.save(&record).await.map_err(|source| ChangeError::Record { id: id.clone(), source })?;
         locked(&slot.data).record = Arc::new(record);
         crash_point!("update.recorded");
-        self.tell(id, EventKind::Updated);
+        self.emitter().emit(id, EventKind::Updated);
         Ok(())
     }
 
@@ -209,7 +209,7 @@ impl Engine {
         let _restarting = slot.restarts.read().await;
         self.stop_with(id, signal, grace).await?;
         self.start(id).await?;
-        self.tell(id, EventKind::Restarted);
+        self.emitter().emit(id, EventKind::Restarted);
         Ok(())
     }
 

@@ -51,25 +51,25 @@ impl Engine {
             return Err(CommitError::Missing { id: id.clone() });
         }
         let runs = matches!(slot.current(), ContainerState::Running { .. });
-        let paused = pause && runs && self.hold_still(id).await.map_err(CommitError::Pause)?;
+        let paused = pause && runs && self.volume_data().pause_for_reader(id).await.map_err(CommitError::Pause)?;
         crash_point!("commit.paused");
         let record = slot.record();
         let images = self.images().clone();
         let shown = name.as_ref().map(Reference::familiar).unwrap_or_default();
         let engine = self.clone();
         let work = move || {
-            engine.mount_layers(&record).map_err(image::CommitError::Changes)?;
+            engine.image_mounts().mount_layers(&record).map_err(image::CommitError::Changes)?;
             let mut layer = |packer: &mut Packer<&mut dyn Write>| pack(packer, &record.overlay, Ignored::default());
             images.commit(&record.image_digest, name.as_ref(), &changes, &mut layer)
         };
         let outcome = tokio::task::spawn_blocking(work).await;
         crash_point!("commit.made");
         if paused {
-            self.let_go(id).await;
+            self.volume_data().resume_after_reader(id).await;
         }
         crash_point!("commit.resumed");
         let image = outcome.map_err(|_| CommitError::Interrupted)??;
-        self.tell(id, EventKind::Committed { image: image.id.to_string(), name: shown });
+        self.emitter().emit(id, EventKind::Committed { image: image.id.to_string(), name: shown });
         Ok(image)
     }
 }

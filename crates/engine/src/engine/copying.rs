@@ -12,6 +12,7 @@ use tokio::io::AsyncRead;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
+use super::Files;
 use super::copies::CopyGuard;
 use super::ending::ended_within;
 use super::{Engine, Slot};
@@ -64,9 +65,9 @@ impl Drop for VolumeUse {
     }
 }
 
-impl Engine {
+impl Files<'_> {
     /// The metadata of a path in a container.
-    pub async fn stat_path(&self, id: &ContainerId, path: &str) -> Result<PathStat, CopyError> {
+    pub async fn stat_path(self, id: &ContainerId, path: &str) -> Result<PathStat, CopyError> {
         let job = self.copy_job(id, Access::Read, true).await?;
         let (id, path) = (id.clone(), path.to_owned());
         on_view(job, move |view, _| Ok(find(&id, view.root()?, &path)?.stat)).await
@@ -76,7 +77,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the container or path is missing or inaccessible. Later errors abort the stream.
-    pub async fn archive(&self, id: &ContainerId, path: &str) -> Result<(PathStat, ArchiveStream), CopyError> {
+    pub async fn archive(self, id: &ContainerId, path: &str) -> Result<(PathStat, ArchiveStream), CopyError> {
         let job = self.copy_job(id, Access::Read, true).await?;
         let (writer, stream) = outgoing(job.cancelled.clone());
         let (told, heard) = oneshot::channel();
@@ -97,7 +98,7 @@ impl Engine {
             Ok(())
         };
         let stat = begun(on_view(job, work), heard).await?;
-        self.tell(id, EventKind::Archived);
+        self.engine.emitter().emit(id, EventKind::Archived);
         Ok((stat, stream))
     }
 
@@ -105,7 +106,7 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the container is missing or inaccessible. Later errors abort the stream.
-    pub async fn export(&self, id: &ContainerId) -> Result<ArchiveStream, CopyError> {
+    pub async fn export(self, id: &ContainerId) -> Result<ArchiveStream, CopyError> {
         let job = self.copy_job(id, Access::Read, false).await?;
         let (writer, stream) = outgoing(job.cancelled.clone());
         let (told, heard) = oneshot::channel();
@@ -118,7 +119,7 @@ impl Engine {
             Ok(())
         };
         begun(on_view(job, work), heard).await?;
-        self.tell(id, EventKind::Exported);
+        self.engine.emitter().emit(id, EventKind::Exported);
         Ok(stream)
     }
 
@@ -129,7 +130,7 @@ impl Engine {
     /// Fails if the container or directory is missing or read-only, or the archive is corrupt or malicious. Files
     /// extracted so far are kept.
     pub async fn extract(
-        &self,
+        self,
         id: &ContainerId,
         path: &str,
         options: ExtractOptions,
@@ -177,15 +178,15 @@ impl Engine {
             // A stalled client must not block the container's next start, which cancels the upload.
             _ = cancelled.run_until_cancelled(pump(archive, writer)) => copy.await?,
         }
-        self.tell(id, EventKind::Extracted);
+        self.engine.emitter().emit(id, EventKind::Extracted);
         Ok(())
     }
 
     /// Decides how to access a container's files, and holds the locks that keep that valid until the copy ends.
-    async fn copy_job(&self, id: &ContainerId, access: Access, with_volumes: bool) -> Result<Job, CopyError> {
+    async fn copy_job(self, id: &ContainerId, access: Access, with_volumes: bool) -> Result<Job, CopyError> {
         let missing = || CopyError::Missing { id: id.clone() };
         loop {
-            let slot = self.slot(id).ok_or_else(missing)?;
+            let slot = self.engine.slot(id).ok_or_else(missing)?;
             let mut guard = slot.copies.share().await;
             let base = match slot.current() {
                 ContainerState::Removing => return Err(missing()),
@@ -215,14 +216,18 @@ impl Engine {
                 },
             };
             let record = slot.record();
-            let volumes = VolumeUse { engine: self.clone(), user: user_name() };
+            let volumes = VolumeUse { engine: self.engine.clone(), user: user_name() };
             let is_running = matches!(base, Base::Running { .. });
-            let (engine, known, user) = (self.clone(), Arc::clone(&record), volumes.user.clone());
+            let (engine, known, user) = (self.engine.clone(), Arc::clone(&record), volumes.user.clone());
             let failed = |source| CopyError::View { action: "find its volumes", id: id.clone(), source };
             let find = move || {
                 let failed = |source| CopyError::View { action: "mount the layers", id: known.id.clone(), source };
-                engine.mount_layers(&known).map_err(failed)?;
-                if with_volumes { engine.view_mounts(&known, is_running, access, &user) } else { Ok(Vec::new()) }
+                engine.image_mounts().mount_layers(&known).map_err(failed)?;
+                if with_volumes {
+                    engine.files().view_mounts(&known, is_running, access, &user)
+                } else {
+                    Ok(Vec::new())
+                }
             };
             let mounts =
                 tokio::task::spawn_blocking(find).await.map_err(|error| failed(std::io::Error::other(error)))??;
@@ -233,19 +238,19 @@ impl Engine {
                 overlay: record.overlay.clone(),
                 base,
                 mounts,
-                mountpoint: self.inner.launcher.records.directory(id),
+                mountpoint: self.engine.inner.launcher.records.directory(id),
             };
             return Ok(Job { plan, record, guard, cancelled: slot.copies.cancelled(), volumes });
         }
     }
 
     /// A running container's mount namespace, and its user namespace if it has one. `None` if it has exited.
-    async fn namespaces_of(&self, slot: &Slot, pid: i32) -> Option<(OwnedFd, Option<OwnedFd>)> {
+    async fn namespaces_of(self, slot: &Slot, pid: i32) -> Option<(OwnedFd, Option<OwnedFd>)> {
         let open = |name: &str| File::open(format!("/proc/{pid}/ns/{name}")).ok().map(OwnedFd::from);
         let mounts = open("mnt")?;
         let users = if slot.record().users.is_some() { Some(open("user")?) } else { None };
         // Confirm that the shim has not reaped the process, which rules out pid reuse.
-        let mut shim = Shim::connect(&self.inner.launcher.run_directory(&slot.record().id)).await.ok()?;
+        let mut shim = Shim::connect(&self.engine.inner.launcher.run_directory(&slot.record().id)).await.ok()?;
         match shim.ask(&Request::Describe).await {
             Ok(Some(Response::State(State::Running { pid: now, .. }))) if now == pid => Some((mounts, users)),
             _ => None,
@@ -254,7 +259,7 @@ impl Engine {
 
     /// A container's mounts, except for tmpfs. Volumes are acquired on behalf of `user`.
     fn view_mounts(
-        &self,
+        self,
         record: &Record,
         is_running: bool,
         access: Access,
@@ -266,8 +271,8 @@ impl Engine {
         for volume in volumes(id, config, &record.image) {
             let failed = |source| CopyError::Volume { id: id.clone(), source };
             let owner = volume.anonymous.then_some(id.as_str());
-            let data = self.volumes().ensure_own(&volume.name, &volume.description, owner).map_err(failed)?;
-            self.volumes().mount(&volume.name, user).map_err(failed)?;
+            let data = self.engine.volumes().ensure_own(&volume.name, &volume.description, owner).map_err(failed)?;
+            self.engine.volumes().mount(&volume.name, user).map_err(failed)?;
             let asked = config.mounts.iter().find(|mount| mount.target == volume.target);
             let (subpath, no_copy) = match asked.map(|mount| &mount.source) {
                 Some(ContainerMountSource::Volume { subpath, no_copy, .. }) => (subpath.clone(), *no_copy),
@@ -335,7 +340,7 @@ impl Engine {
             });
         }
         if is_running && !matches!(config.network_mode, NetworkMode::Container(_)) {
-            let directory = self.inner.launcher.records.directory(id);
+            let directory = self.engine.inner.launcher.records.directory(id);
             for name in ["hosts", "hostname", "resolv.conf"] {
                 let target = format!("/etc/{name}");
                 let source = directory.join(name);

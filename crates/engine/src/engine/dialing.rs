@@ -8,19 +8,19 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, setns};
 use tokio::net::{TcpSocket, TcpStream};
 
-use super::Engine;
+use super::Networking;
 use crate::container::{ContainerId, ContainerState, DialError};
 
 /// Connect timeout, after which the container's next address is tried.
 const CONNECT: Duration = Duration::from_secs(5);
 
-impl Engine {
+impl Networking<'_> {
     /// Connects to a container's port, published or not: on its loopback first, then on its other addresses.
     ///
     /// # Errors
     /// Fails if it is not running or nothing listens on the port.
-    pub async fn dial(&self, id: &ContainerId, port: u16) -> Result<TcpStream, DialError> {
-        let container = self.inspect(id).ok_or_else(|| DialError::NotRunning { id: id.clone() })?;
+    pub async fn dial(self, id: &ContainerId, port: u16) -> Result<TcpStream, DialError> {
+        let container = self.engine.inspect(id).ok_or_else(|| DialError::NotRunning { id: id.clone() })?;
         let ContainerState::Running { pid, .. } = container.state else {
             return Err(DialError::NotRunning { id: id.clone() });
         };

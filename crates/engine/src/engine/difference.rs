@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use nix::fcntl::{OFlag, openat};
 use nix::sys::stat::Mode;
 
-use super::Engine;
+use super::Files;
 use crate::container::ContainerId;
 
 /// How a path differs from the image.
@@ -50,20 +50,20 @@ const MOUNTED: [&str; 11] = [
 /// Marker files that a start also creates, except in a build step.
 const MARKS: [&str; 2] = [".dockerenv", "etc/mtab"];
 
-impl Engine {
+impl Files<'_> {
     /// Reports each path that differs from the container's image, parents first and sorted by name. The callback can
     /// stop the walk. Returns `None` if the container does not exist.
     ///
     /// # Errors
     /// Fails on an I/O error or if the callback does.
     pub async fn differences(
-        &self,
+        self,
         id: &ContainerId,
         mut tell: impl FnMut(&Path, Difference) -> io::Result<()> + Send + 'static,
     ) -> Option<io::Result<()>> {
-        let (engine, record) = (self.clone(), self.slot(id)?.record());
+        let (engine, record) = (self.engine.clone(), self.engine.slot(id)?.record());
         let work = move || {
-            engine.mount_layers(&record)?;
+            engine.image_mounts().mount_layers(&record)?;
             differences(&record.overlay.upper, &record.overlay.lower, Ignored::default(), &mut tell)
         };
         Some(match tokio::task::spawn_blocking(work).await {

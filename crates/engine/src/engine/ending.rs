@@ -37,7 +37,7 @@ impl Engine {
         }
         crash_point!("kill.marked");
         if delivered {
-            self.tell(id, EventKind::Killed { signal });
+            self.emitter().emit(id, EventKind::Killed { signal });
         }
         Ok(())
     }
@@ -46,7 +46,7 @@ impl Engine {
         // As in `kill`, the lock orders the exit event after this one. A stop must not block on it.
         let _turn = slot.turn.try_lock();
         self.send(slot, signal).await?;
-        self.tell(&slot.record().id, EventKind::Killed { signal });
+        self.emitter().emit(&slot.record().id, EventKind::Killed { signal });
         Ok(())
     }
 
@@ -94,7 +94,7 @@ impl Engine {
         let runs = matches!(slot.current(), ContainerState::Running { .. } | ContainerState::Starting);
         self.stop_now(&slot, signal, grace).await?;
         if runs {
-            self.tell(id, EventKind::Stopped);
+            self.emitter().emit(id, EventKind::Stopped);
         }
         Ok(())
     }

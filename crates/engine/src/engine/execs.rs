@@ -12,7 +12,8 @@ use tokio::process::Child;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{Engine, locked};
+use super::Execs;
+use super::locked;
 use crate::container::exec::{self, ExecConfig, ExecId, ExecState};
 use crate::container::{
     Attach, Attachment, ContainerId, ContainerState, EventKind, Exec, ExecError, Shim, TerminalSize, attach,
@@ -64,14 +65,14 @@ impl ExecSlot {
     }
 }
 
-impl Engine {
+impl Execs<'_> {
     /// Rejects commands in a container that a user has paused, since they would freeze and block the caller. A pause
     /// for a backup or a standby copy ends by itself, so this waits for it.
-    pub(super) async fn check_awake(&self, slot: &super::Slot) -> Result<(), ExecError> {
+    pub(super) async fn check_awake(self, slot: &super::Slot) -> Result<(), ExecError> {
         let (id, deadline) = (slot.record().id.clone(), Instant::now() + HOLD_TIMEOUT);
-        while self.is_paused(&id) {
-            let holds = self.inner.holds.lock().await;
-            if self.is_paused(&id) && (!holds.contains_key(&id) || Instant::now() > deadline) {
+        while self.engine.volume_data().is_paused(&id) {
+            let holds = self.engine.inner.holds.lock().await;
+            if self.engine.volume_data().is_paused(&id) && (!holds.contains_key(&id) || Instant::now() > deadline) {
                 return Err(ExecError::Paused { id });
             }
             drop(holds);
@@ -80,26 +81,26 @@ impl Engine {
         Ok(())
     }
 
-    fn exec_slot(&self, id: &ExecId) -> Result<Arc<ExecSlot>, ExecError> {
-        locked(&self.inner.execs).get(id).cloned().ok_or_else(|| ExecError::NoSuchExec { id: id.clone() })
+    fn exec_slot(self, id: &ExecId) -> Result<Arc<ExecSlot>, ExecError> {
+        locked(&self.engine.inner.execs).get(id).cloned().ok_or_else(|| ExecError::NoSuchExec { id: id.clone() })
     }
 
-    fn exec_directory(&self, slot: &ExecSlot) -> PathBuf {
-        exec::directory(&self.inner.launcher.run_directory(&slot.container)).join(slot.id.as_str())
+    fn exec_directory(self, slot: &ExecSlot) -> PathBuf {
+        exec::directory(&self.engine.inner.launcher.run_directory(&slot.container)).join(slot.id.as_str())
     }
 
     /// Creates an exec in a running container without starting it.
     ///
     /// # Errors
     /// Fails if the container is not running or the configuration is invalid for it.
-    pub async fn exec_create(&self, container: &ContainerId, config: ExecConfig) -> Result<ExecId, ExecError> {
+    pub async fn create(self, container: &ContainerId, config: ExecConfig) -> Result<ExecId, ExecError> {
         let missing = || ExecError::Missing { id: container.clone() };
-        let slot = self.slot(container).ok_or_else(missing)?;
+        let slot = self.engine.slot(container).ok_or_else(missing)?;
         let not_running = || ExecError::NotRunning { id: container.clone() };
         let ContainerState::Running { pid, .. } = slot.current() else { return Err(not_running()) };
         self.check_awake(&slot).await?;
         let id = ExecId::draw();
-        let (launcher, record) = (self.inner.launcher.clone(), slot.record());
+        let (launcher, record) = (self.engine.inner.launcher.clone(), slot.record());
         let exec = Arc::new(ExecSlot::new(id.clone(), container.clone(), config.clone(), ExecState::Created));
         let work = {
             let (id, config) = (id.clone(), config.clone());
@@ -123,17 +124,19 @@ impl Engine {
             |error| ExecError::Shim { id: container.clone(), what: "save a command", source: io::Error::other(error) };
         tokio::task::spawn_blocking(work).await.map_err(failed)??;
         crash_point!("exec.recorded");
-        self.forget_execs().await;
-        locked(&self.inner.execs).insert(id.clone(), exec);
-        self.tell(container, EventKind::ExecCreated { exec: id.clone(), command: config.arguments.join(" ") });
+        self.remove_expired().await;
+        locked(&self.engine.inner.execs).insert(id.clone(), exec);
+        self.engine
+            .emitter()
+            .emit(container, EventKind::ExecCreated { exec: id.clone(), command: config.arguments.join(" ") });
         Ok(id)
     }
 
     /// Removes expired execs from memory and disk.
-    async fn forget_execs(&self) {
+    async fn remove_expired(self) {
         let mut forgotten = Vec::new();
-        locked(&self.inner.execs).retain(|_, exec| {
-            let is_forgotten = exec.is_forgotten(self.slot(&exec.container).is_some());
+        locked(&self.engine.inner.execs).retain(|_, exec| {
+            let is_forgotten = exec.is_forgotten(self.engine.slot(&exec.container).is_some());
             if is_forgotten {
                 forgotten.push(self.exec_directory(exec));
             }
@@ -158,8 +161,8 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if it was already started, its container has exited, or its program cannot be run.
-    pub async fn exec_start(
-        &self,
+    pub async fn start(
+        self,
         id: &ExecId,
         wanted: Option<Attach>,
         size: Option<TerminalSize>,
@@ -177,8 +180,8 @@ impl Engine {
             return Err(ExecError::Started { id: id.clone() });
         }
         // Use a separate task, so that a cancelled caller does not leave a start half done.
-        let (engine, slot) = (self.clone(), Arc::clone(&exec));
-        let started = tokio::spawn(async move { engine.exec_start_now(&slot, wanted, size).await }).await;
+        let (engine, slot) = (self.engine.clone(), Arc::clone(&exec));
+        let started = tokio::spawn(async move { engine.execs().start_now(&slot, wanted, size).await }).await;
         let container = exec.container.clone();
         let result = started.unwrap_or_else(|error| {
             Err(ExecError::Shim { id: container, what: "start the command", source: io::Error::other(error) })
@@ -190,27 +193,27 @@ impl Engine {
             };
             exec.end(Some(code));
             let command = exec.config.arguments.join(" ");
-            self.tell(&exec.container, EventKind::ExecStarted { exec: id.clone(), command });
-            self.tell(&exec.container, EventKind::ExecEnded { exec: id.clone(), code: Some(code) });
+            self.engine.emitter().emit(&exec.container, EventKind::ExecStarted { exec: id.clone(), command });
+            self.engine.emitter().emit(&exec.container, EventKind::ExecEnded { exec: id.clone(), code: Some(code) });
         }
         result
     }
 
-    async fn exec_start_now(
-        &self,
+    async fn start_now(
+        self,
         exec: &Arc<ExecSlot>,
         wanted: Option<Attach>,
         size: Option<TerminalSize>,
     ) -> Result<Option<Attachment>, ExecError> {
         let container = &exec.container;
-        let slot = self.slot(container).ok_or_else(|| ExecError::Missing { id: container.clone() })?;
+        let slot = self.engine.slot(container).ok_or_else(|| ExecError::Missing { id: container.clone() })?;
         let not_running = || ExecError::NotRunning { id: container.clone() };
         let ContainerState::Running { pid, .. } = slot.current() else { return Err(not_running()) };
         self.check_awake(&slot).await?;
         let failed =
             |what: &'static str| move |source: io::Error| ExecError::Shim { id: container.clone(), what, source };
         let directory = self.exec_directory(exec);
-        let (launcher, record) = (self.inner.launcher.clone(), slot.record());
+        let (launcher, record) = (self.engine.inner.launcher.clone(), slot.record());
         let work = {
             let (directory, config) = (directory.clone(), exec.config.clone());
             move || {
@@ -225,7 +228,8 @@ impl Engine {
         };
         tokio::task::spawn_blocking(work).await.map_err(io::Error::other).map_err(failed("start the helper"))??;
         crash_point!("exec.launch");
-        let child = spawn_shim(&self.inner.launcher.program, "exec", &directory).map_err(failed("start the helper"))?;
+        let child =
+            spawn_shim(&self.engine.inner.launcher.program, "exec", &directory).map_err(failed("start the helper"))?;
         let mut conversation = Shim::connect(&directory).await.map_err(failed("reach the helper"))?;
         crash_point!("exec.spawned");
         let attachment = match wanted {
@@ -241,7 +245,7 @@ impl Engine {
                 crash_point!("exec.running");
                 exec.state.send_replace(ExecState::Running { pid });
                 let command = exec.config.arguments.join(" ");
-                self.tell(container, EventKind::ExecStarted { exec: exec.id.clone(), command });
+                self.engine.emitter().emit(container, EventKind::ExecStarted { exec: exec.id.clone(), command });
                 self.supervise_exec(Arc::clone(exec), conversation, Some(child));
                 Ok(attachment)
             }
@@ -257,32 +261,32 @@ impl Engine {
     }
 
     /// Waits for an exec's process to exit.
-    fn supervise_exec(&self, exec: Arc<ExecSlot>, mut shim: Shim, child: Option<Child>) {
-        let engine = self.clone();
+    fn supervise_exec(self, exec: Arc<ExecSlot>, mut shim: Shim, child: Option<Child>) {
+        let engine = self.engine.clone();
         tokio::spawn(async move {
             let told = match shim.ask(&Request::Wait).await {
                 Ok(Some(Response::State(State::Exited(record)))) => Some(record),
                 // The helper exited without responding, but may have written an exit record.
-                _ => exec::ended(&engine.exec_directory(&exec)),
+                _ => exec::ended(&engine.execs().exec_directory(&exec)),
             };
-            engine.exec_ended(&exec, told);
+            engine.execs().exec_ended(&exec, told);
             if let Some(child) = child {
                 reap(child);
             }
         });
     }
 
-    fn exec_ended(&self, exec: &ExecSlot, told: Option<ExitRecord>) {
+    fn exec_ended(self, exec: &ExecSlot, told: Option<ExitRecord>) {
         let code = told.map(|record| record.code);
         exec.end(code);
-        self.tell(&exec.container, EventKind::ExecEnded { exec: exec.id.clone(), code });
+        self.engine.emitter().emit(&exec.container, EventKind::ExecEnded { exec: exec.id.clone(), code });
     }
 
     /// Adopts the execs of a running container.
-    pub(super) async fn adopt_execs(&self, container: &ContainerId) {
-        for (id, config, ended) in exec::recorded(&self.inner.launcher.run_directory(container)) {
+    pub(super) async fn adopt(self, container: &ContainerId) {
+        for (id, config, ended) in exec::recorded(&self.engine.inner.launcher.run_directory(container)) {
             let exec = Arc::new(ExecSlot::new(id.clone(), container.clone(), config, ExecState::Created));
-            locked(&self.inner.execs).insert(id, Arc::clone(&exec));
+            locked(&self.engine.inner.execs).insert(id, Arc::clone(&exec));
             if let Some(record) = ended {
                 exec.end(Some(record.code));
                 continue;
@@ -313,20 +317,20 @@ impl Engine {
 
     /// Looks up an exec. It stays available for a few minutes after it exits.
     #[must_use]
-    pub fn exec_inspect(&self, id: &ExecId) -> Option<Exec> {
-        locked(&self.inner.execs).get(id).map(|exec| exec.view())
+    pub fn inspect(self, id: &ExecId) -> Option<Exec> {
+        locked(&self.engine.inner.execs).get(id).map(|exec| exec.view())
     }
 
     /// A container's execs that have not exited.
     #[must_use]
-    pub fn execs_of(&self, container: &ContainerId) -> Vec<Exec> {
-        let all = locked(&self.inner.execs);
+    pub fn of_container(self, container: &ContainerId) -> Vec<Exec> {
+        let all = locked(&self.engine.inner.execs);
         let of_it = all.values().filter(|exec| exec.container == *container).map(|exec| exec.view());
         of_it.filter(|exec| !matches!(exec.state, ExecState::Ended { .. })).collect()
     }
 
     /// Waits for an exec to exit and returns its exit code, if known.
-    pub async fn exec_wait(&self, id: &ExecId) -> Result<Option<i32>, ExecError> {
+    pub async fn wait(self, id: &ExecId) -> Result<Option<i32>, ExecError> {
         let exec = self.exec_slot(id)?;
         let mut state = exec.state.subscribe();
         let ended = state.wait_for(|state| matches!(state, ExecState::Ended { .. })).await;
@@ -337,9 +341,9 @@ impl Engine {
     }
 
     /// Emits the event for a client that detached from an exec with its detach keys.
-    pub fn tell_exec_detached(&self, id: &ExecId) {
-        if let Some(exec) = self.exec_inspect(id) {
-            self.tell(&exec.container, EventKind::ExecDetached { exec: exec.id });
+    pub fn emit_detached(self, id: &ExecId) {
+        if let Some(exec) = self.inspect(id) {
+            self.engine.emitter().emit(&exec.container, EventKind::ExecDetached { exec: exec.id });
         }
     }
 
@@ -347,8 +351,8 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the exec is not running.
-    pub async fn exec_resize(&self, id: &ExecId, size: TerminalSize) -> Result<(), ExecError> {
-        match self.ask_exec(id, "resize the terminal of a command", &Request::Resize(size)).await? {
+    pub async fn resize(self, id: &ExecId, size: TerminalSize) -> Result<(), ExecError> {
+        match self.request(id, "resize the terminal of a command", &Request::Resize(size)).await? {
             Some(Response::Done) => Ok(()),
             Some(Response::BadRequest { reason }) => Err(ExecError::Resize { id: id.clone(), reason }),
             _ => Err(ExecError::ExecNotRunning { id: id.clone() }),
@@ -359,8 +363,8 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if it is not running or the signal is invalid.
-    pub async fn exec_signal(&self, id: &ExecId, number: i32) -> Result<(), ExecError> {
-        match self.ask_exec(id, "send a signal to a command", &Request::Signal { number }).await? {
+    pub async fn signal(self, id: &ExecId, number: i32) -> Result<(), ExecError> {
+        match self.request(id, "send a signal to a command", &Request::Signal { number }).await? {
             Some(Response::Done) => Ok(()),
             Some(Response::BadRequest { reason }) => {
                 let container = self.exec_slot(id)?.container.clone();
@@ -372,12 +376,7 @@ impl Engine {
     }
 
     /// Sends a request to a running exec's helper.
-    async fn ask_exec(
-        &self,
-        id: &ExecId,
-        what: &'static str,
-        request: &Request,
-    ) -> Result<Option<Response>, ExecError> {
+    async fn request(self, id: &ExecId, what: &'static str, request: &Request) -> Result<Option<Response>, ExecError> {
         let exec = self.exec_slot(id)?;
         let not_running = || ExecError::ExecNotRunning { id: id.clone() };
         // Clients send the size while the start is still in progress.

@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
+use super::Isolation;
 use super::index::Index;
-use super::{Engine, Slot, locked};
+use super::{Slot, locked};
 use crate::container::{ContainerConfig, ContainerId, NamespaceMode, Record, StartError};
 use crate::selinux::{Selinux, SelinuxError, SelinuxLabels};
 
-impl Engine {
+impl<'a> Isolation<'a> {
     /// SELinux on this host.
     #[must_use]
-    pub fn selinux(&self) -> &Selinux {
-        &self.inner.launcher.confining.selinux
+    pub fn selinux(self) -> &'a Selinux {
+        &self.engine.inner.launcher.confining.selinux
     }
 
     /// Computes a container's labels, avoiding those in use. The caller's lock on `containers` prevents concurrent
     /// duplicates.
     pub(super) fn labels_among(
-        &self,
+        self,
         containers: &Index<Arc<Slot>>,
         record: &Record,
     ) -> Result<Option<SelinuxLabels>, SelinuxError> {
@@ -35,11 +36,11 @@ impl Engine {
     }
 
     /// Labels a starting container if it has no labels yet, or if it shares a peer's, which may have changed.
-    pub(super) fn label_again(&self, slot: &Slot, record: &mut Record) -> Result<(), StartError> {
+    pub(super) fn relabel(self, slot: &Slot, record: &mut Record) -> Result<(), StartError> {
         if !self.selinux().is_labelling() || (record.selinux.is_some() && peers(&record.config).next().is_none()) {
             return Ok(());
         }
-        let containers = locked(&self.inner.containers);
+        let containers = locked(&self.engine.inner.containers);
         record.selinux = self
             .labels_among(&containers, record)
             .map_err(|source| StartError::Selinux { id: record.id.clone(), source })?;

@@ -5,7 +5,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::{Engine, locked};
+use super::Networking;
+use super::locked;
 use crate::container::{
     ContainerConfig, ContainerId, ContainerState, NetworkMode, RecordError, Shim, as_set, guest_names, name_client,
 };
@@ -61,13 +62,13 @@ pub enum ConnectError {
     },
 }
 
-impl Engine {
+impl Networking<'_> {
     /// The hostname that comes with a shared network: this host's, or that of the container that owns the network.
-    pub(super) fn hostname_of_network(&self, config: &ContainerConfig) -> Option<String> {
+    pub(super) fn hostname_of_network(self, config: &ContainerConfig) -> Option<String> {
         match &config.network_mode {
             NetworkMode::Host => nix::unistd::gethostname().ok()?.into_string().ok(),
             NetworkMode::Container(owner) => {
-                let owner = self.slot(owner)?.record();
+                let owner = self.engine.slot(owner)?.record();
                 Some(crate::container::hostname(&owner.id, &owner.config))
             }
             NetworkMode::Networks | NetworkMode::None => None,
@@ -78,16 +79,16 @@ impl Engine {
     ///
     /// # Errors
     /// On failure, its networks are unchanged.
-    pub async fn connect(&self, id: &ContainerId, endpoint: NetworkEndpoint) -> Result<(), ConnectError> {
-        let (engine, task_id) = (self.clone(), id.clone());
+    pub async fn connect(self, id: &ContainerId, endpoint: NetworkEndpoint) -> Result<(), ConnectError> {
+        let (engine, task_id) = (self.engine.clone(), id.clone());
         // Use a separate task, so that a cancelled caller does not leave it half done.
-        tokio::spawn(async move { engine.connect_now(&task_id, endpoint).await })
+        tokio::spawn(async move { engine.networking().connect_now(&task_id, endpoint).await })
             .await
             .unwrap_or_else(|error| Err(interrupted(id, error)))
     }
 
-    async fn connect_now(&self, id: &ContainerId, endpoint: NetworkEndpoint) -> Result<(), ConnectError> {
-        let slot = self.slot(id).ok_or_else(|| ConnectError::Missing { id: id.clone() })?;
+    async fn connect_now(self, id: &ContainerId, endpoint: NetworkEndpoint) -> Result<(), ConnectError> {
+        let slot = self.engine.slot(id).ok_or_else(|| ConnectError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
         let before = slot.record();
         check(id, &before.config.network_mode, &slot.current())?;
@@ -99,36 +100,38 @@ impl Engine {
         record.config.networks.push(endpoint.clone());
         let failed = |source| ConnectError::Record { id: id.clone(), source };
         // After a crash from here on, the container gets the network at its next start.
-        self.save(&record).await.map_err(failed)?;
+        self.engine.save(&record).await.map_err(failed)?;
         crash_point!("connect.recorded");
         if let Some(netns) = self.namespace(id, &slot.current())? {
             let joined = self.join(&record, &netns, &endpoint).await;
             if let Err(error) = joined {
                 if endpoint.between_hosts {
-                    if let Err(left) = self.inner.launcher.leave_between(id, &endpoint.name).await {
+                    if let Err(left) = self.engine.inner.launcher.leave_between(id, &endpoint.name).await {
                         tracing::warn!(container = %id, %left, "could not clean up after a failed connect");
                     }
-                } else if let Err(left) = self.networks().disconnect(id.as_str(), Some(&netns), &endpoint.name).await {
+                } else if let Err(left) =
+                    self.engine.networks().disconnect(id.as_str(), Some(&netns), &endpoint.name).await
+                {
                     tracing::warn!(container = %id, %left, "could not clean up after a failed connect");
                 }
-                self.save(&before).await.map_err(failed)?;
+                self.engine.save(&before).await.map_err(failed)?;
                 return Err(error);
             }
             crash_point!("connect.joined");
-            self.tell_network(&endpoint.name, endpoint.between_hosts, id, true);
+            self.engine.emitter().network(&endpoint.name, endpoint.between_hosts, id, true);
         }
         locked(&slot.data).record = Arc::new(record);
         Ok(())
     }
 
     async fn join(
-        &self,
+        self,
         record: &crate::container::Record,
         netns: &File,
         endpoint: &NetworkEndpoint,
     ) -> Result<(), ConnectError> {
         let id = &record.id;
-        let launcher = &self.inner.launcher;
+        let launcher = &self.engine.inner.launcher;
         let addresses: Vec<IpAddr> = if endpoint.between_hosts {
             launcher.join_between(record, netns, endpoint).await?
         } else {
@@ -164,15 +167,15 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if that is not allowed, or with all teardown steps that failed.
-    pub async fn disconnect(&self, id: &ContainerId, network: &str) -> Result<(), ConnectError> {
-        let (engine, task_id, network) = (self.clone(), id.clone(), network.to_owned());
-        tokio::spawn(async move { engine.disconnect_now(&task_id, &network).await })
+    pub async fn disconnect(self, id: &ContainerId, network: &str) -> Result<(), ConnectError> {
+        let (engine, task_id, network) = (self.engine.clone(), id.clone(), network.to_owned());
+        tokio::spawn(async move { engine.networking().disconnect_now(&task_id, &network).await })
             .await
             .unwrap_or_else(|error| Err(interrupted(id, error)))
     }
 
-    async fn disconnect_now(&self, id: &ContainerId, network: &str) -> Result<(), ConnectError> {
-        let slot = self.slot(id).ok_or_else(|| ConnectError::Missing { id: id.clone() })?;
+    async fn disconnect_now(self, id: &ContainerId, network: &str) -> Result<(), ConnectError> {
+        let slot = self.engine.slot(id).ok_or_else(|| ConnectError::Missing { id: id.clone() })?;
         let _turn = slot.turn.lock().await;
         let mut record = (*slot.record()).clone();
         let not_connected = || ConnectError::NotConnected { id: id.clone(), network: network.to_owned() };
@@ -187,11 +190,11 @@ impl Engine {
         if record.config.networks.len() == count {
             return Err(not_connected());
         }
-        self.save(&record).await.map_err(|source| ConnectError::Record { id: id.clone(), source })?;
+        self.engine.save(&record).await.map_err(|source| ConnectError::Record { id: id.clone(), source })?;
         locked(&slot.data).record = Arc::new(record.clone());
         crash_point!("disconnect.recorded");
         let Some(netns) = self.namespace(id, &slot.current())? else { return Ok(()) };
-        let launcher = &self.inner.launcher;
+        let launcher = &self.engine.inner.launcher;
         let attached = launcher.networking.networks.attachment(id.as_str()).unwrap_or_default();
         let gone = attached.endpoints.iter().find(|endpoint| endpoint.network == network).cloned();
         let gone: Option<Vec<IpAddr>> = if between {
@@ -204,7 +207,7 @@ impl Engine {
         // A container that left its last network with DNS keeps its server, which then has no local names.
         launcher.networking.names.update(id.as_str(), name_client(&record.config).unwrap_or_default());
         let Some(gone) = gone else { return Ok(()) };
-        self.tell_network(network, between, id, false);
+        self.engine.emitter().network(network, between, id, false);
         launcher.forget_addresses(id, &gone).map_err(|source| ConnectError::System {
             id: id.clone(),
             what: "write its network files",
@@ -214,13 +217,13 @@ impl Engine {
 
     /// Completes changes that a crash interrupted, so that a running container is on exactly the networks in its
     /// record.
-    pub(super) async fn settle(&self, record: &crate::container::Record, pid: i32) -> Vec<String> {
+    pub(super) async fn settle(self, record: &crate::container::Record, pid: i32) -> Vec<String> {
         let config = &record.config;
         if config.network_mode != NetworkMode::Networks || !config.overlays.is_empty() {
             return Vec::new();
         }
         let Ok(netns) = File::open(format!("/proc/{pid}/ns/net")) else { return Vec::new() };
-        let (id, networks) = (record.id.as_str(), self.networks());
+        let (id, networks) = (record.id.as_str(), self.engine.networks());
         let mut failures = Vec::new();
         // Records from older engines have no names, and a crash may have interrupted a rename.
         let renamed = networks.rename(id, config.name.as_deref().unwrap_or(id));
@@ -258,24 +261,24 @@ impl Engine {
     }
 
     /// Enables overlay networks for containers, once this host has joined a cluster.
-    pub fn set_between_hosts(&self, between: Arc<dyn OverlayAccess>) {
-        *locked(&self.inner.launcher.networking.access) = Some(between);
+    pub fn apply_overlay(self, between: Arc<dyn OverlayAccess>) {
+        *locked(&self.engine.inner.launcher.networking.access) = Some(between);
     }
 
     /// Called when this host leaves its cluster: drops its overlay networks and image peers.
-    pub fn leave_cluster(&self) {
-        *locked(&self.inner.launcher.networking.access) = None;
-        self.images().stop_sharing();
+    pub fn leave_cluster(self) {
+        *locked(&self.engine.inner.launcher.networking.access) = None;
+        self.engine.images().stop_sharing();
     }
 
     /// The running standalone containers on overlay networks, each with its names and those networks.
     #[must_use]
-    pub fn guests(&self) -> Vec<(String, Vec<String>, Vec<NetworkEndpoint>)> {
-        let slots: Vec<Arc<super::Slot>> = locked(&self.inner.containers).values().cloned().collect();
+    pub fn standalone_containers(self) -> Vec<(String, Vec<String>, Vec<NetworkEndpoint>)> {
+        let slots: Vec<Arc<super::Slot>> = locked(&self.engine.inner.containers).values().cloned().collect();
         let mut guests = Vec::new();
         for slot in slots {
             let record = slot.record();
-            let attached = self.networks().attachment(record.id.as_str()).unwrap_or_default();
+            let attached = self.engine.networks().attachment(record.id.as_str()).unwrap_or_default();
             let endpoints = attached.between.iter().map(|endpoint| {
                 let asked = record.config.networks.iter().find(|asked| asked.name == endpoint.network);
                 NetworkEndpoint { name: endpoint.network.clone(), ..asked.cloned().unwrap_or_default() }
@@ -289,11 +292,11 @@ impl Engine {
     }
 
     /// Reports a container's new names to the cluster.
-    pub(super) fn tell_guest_names(&self, id: &ContainerId, record: &crate::container::Record) {
-        let attached = self.networks().attachment(id.as_str()).unwrap_or_default().between;
+    pub(super) fn update_standalone_names(self, id: &ContainerId, record: &crate::container::Record) {
+        let attached = self.engine.networks().attachment(id.as_str()).unwrap_or_default().between;
         let is_on = |endpoint: &&NetworkEndpoint| attached.iter().any(|found| found.network == endpoint.name);
         let endpoints: Vec<NetworkEndpoint> = record.config.networks.iter().filter(is_on).cloned().collect();
-        if let Some(between) = self.inner.launcher.networking.access()
+        if let Some(between) = self.engine.inner.launcher.networking.access()
             && !endpoints.is_empty()
         {
             between.rename(id.as_str(), &guest_names(record), &endpoints);
@@ -301,7 +304,7 @@ impl Engine {
     }
 
     /// A running container's network namespace.
-    fn namespace(&self, id: &ContainerId, state: &ContainerState) -> Result<Option<File>, ConnectError> {
+    fn namespace(self, id: &ContainerId, state: &ContainerState) -> Result<Option<File>, ConnectError> {
         let ContainerState::Running { pid, .. } = state else { return Ok(None) };
         match File::open(format!("/proc/{pid}/ns/net")) {
             Ok(netns) => Ok(Some(netns)),

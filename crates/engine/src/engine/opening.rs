@@ -118,10 +118,10 @@ impl Engine {
             ending: AtomicBool::new(false),
         };
         let engine = Self { inner: Arc::new(inner) };
-        engine.clear_unfinished(loaded.unfinished).await;
-        let damaged = engine.end_damaged(loaded.damaged).await;
+        engine.supervisor().clear_unfinished(loaded.unfinished).await;
+        let damaged = engine.supervisor().end_damaged(loaded.damaged).await;
         locked(&engine.inner.warnings).extend(damaged);
-        engine.adopt(loaded.records, config.shim_patience).await?;
+        engine.supervisor().adopt(loaded.records, config.shim_patience).await?;
         Ok(engine)
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use super::Engine;
+use super::Files;
 use crate::container::ContainerId;
 
 /// The host paths of a container's files, where they exist.
@@ -18,18 +18,18 @@ pub struct ContainerPaths {
     pub log: Option<PathBuf>,
 }
 
-impl Engine {
+impl Files<'_> {
     /// A container's volumes, including those of its image.
     #[must_use]
-    pub fn volumes_of(&self, id: &ContainerId) -> Vec<crate::container::ContainerVolume> {
-        let record = super::locked(&self.inner.containers).get(id).map(|slot| slot.record());
+    pub fn volumes_of(self, id: &ContainerId) -> Vec<crate::container::ContainerVolume> {
+        let record = super::locked(&self.engine.inner.containers).get(id).map(|slot| slot.record());
         record.map(|record| crate::container::volumes(id, &record.config, &record.image)).unwrap_or_default()
     }
 
     /// Looks up a container's files on disk.
     #[must_use]
-    pub fn paths_of(&self, id: &ContainerId) -> ContainerPaths {
-        let directory = self.inner.launcher.records.directory(id);
+    pub fn paths_of(self, id: &ContainerId) -> ContainerPaths {
+        let directory = self.engine.inner.launcher.records.directory(id);
         let there = |name: &str| Some(directory.join(name)).filter(|path| path.exists());
         ContainerPaths {
             hosts: there("hosts"),

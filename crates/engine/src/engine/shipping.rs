@@ -3,7 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Engine, Slot, locked};
+use super::LogForwarding;
+use super::{Slot, locked};
 use crate::container::{ContainerId, Record, StartError, arguments, environment};
 use crate::logs::delivery::{self, Delivery};
 use crate::logs::message::{Encoder, Sender};
@@ -34,9 +35,9 @@ fn plan(record: &Record) -> Option<Plan> {
         .ok()
 }
 
-impl Engine {
+impl LogForwarding<'_> {
     /// Starts forwarding a container's log, if configured and not already running.
-    pub(super) fn ship(&self, slot: &Slot) {
+    pub(super) fn start(self, slot: &Slot) {
         let record = slot.record();
         let Some(plan) = plan(&record) else { return };
         let sender = Sender { pid: std::process::id(), zone: jiff::tz::TimeZone::system() };
@@ -46,7 +47,7 @@ impl Engine {
             return;
         }
         let status = slot.delivery.get_or_init(delivery::Status::default).clone();
-        let directory = self.inner.launcher.records.directory(&record.id);
+        let directory = self.engine.inner.launcher.records.directory(&record.id);
         let delivery = Delivery {
             id: record.id.to_string(),
             logs: directory.join("logs"),
@@ -56,7 +57,7 @@ impl Engine {
             writing: slot.writing.subscribe(),
             names: Arc::clone(&slot.log_names),
             status,
-            counters: self.inner.metrics.logs.clone(),
+            counters: self.engine.inner.metrics.logs.clone(),
         };
         tokio::spawn(delivery.run());
     }
@@ -66,8 +67,8 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if the server is unreachable or the container does not exist.
-    pub async fn reach_log_endpoint(&self, id: &ContainerId) -> Result<(), StartError> {
-        let slot = self.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
+    pub async fn check_endpoint(self, id: &ContainerId) -> Result<(), StartError> {
+        let slot = self.engine.slot(id).ok_or_else(|| StartError::Missing { id: id.clone() })?;
         match plan(&slot.record()).and_then(|plan| plan.remote) {
             Some(remote) if remote.must_answer => {
                 delivery::reach(&remote).await.map_err(|source| StartError::Logging { source })
@@ -78,8 +79,8 @@ impl Engine {
 
     /// The attributes of each log line of a container: the labels and variables that its options select, and its tag.
     #[must_use]
-    pub fn log_details(&self, id: &ContainerId) -> BTreeMap<String, String> {
-        let Some(slot) = self.slot(id) else { return BTreeMap::new() };
+    pub fn details(self, id: &ContainerId) -> BTreeMap<String, String> {
+        let Some(slot) = self.engine.slot(id) else { return BTreeMap::new() };
         let record = slot.record();
         let Some(plan) = plan(&record) else { return BTreeMap::new() };
         let subject = subject(&record);
@@ -89,8 +90,8 @@ impl Engine {
     }
 
     /// Log forwarding problems of all containers.
-    pub(super) fn log_troubles(&self) -> Vec<String> {
-        let slots: Vec<Arc<Slot>> = locked(&self.inner.containers).values().cloned().collect();
+    pub(super) fn warnings(self) -> Vec<String> {
+        let slots: Vec<Arc<Slot>> = locked(&self.engine.inner.containers).values().cloned().collect();
         let all = slots.iter().flat_map(|slot| {
             let record = slot.record();
             let name = record.config.name.clone().unwrap_or_else(|| record.id.to_string());

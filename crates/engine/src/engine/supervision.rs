@@ -5,31 +5,32 @@ use std::time::Duration;
 
 use stack_shim::protocol::Request;
 
+use super::Supervisor;
 use super::telling::subject_of;
 use super::verdict::VerdictFile;
-use super::{Engine, RemoveOptions, Slot, locked, now, report};
+use super::{RemoveOptions, Slot, locked, now, report};
 use crate::cgroup;
 use crate::container::{
     ContainerState, EventKind, ExitStatus, HealthState, Prober, Record, RecordedState, RemoveError, Shim,
 };
 use stack_faults::crash_point;
 
-impl Engine {
+impl Supervisor<'_> {
     /// Waits for a running container to exit, then records that and cleans up.
     pub(super) fn supervise(
-        &self,
+        self,
         slot: Arc<Slot>,
         mut shim: Shim,
         child: Option<tokio::process::Child>,
         pid: i32,
         started: u64,
     ) {
-        let engine = self.clone();
+        let engine = self.engine.clone();
         let record = slot.record();
         let running_for = Duration::from_millis(now().saturating_sub(started / 1_000_000));
         // The previous engine's health status for the same start stays valid until the next probe.
         let verdict = VerdictFile {
-            path: self.inner.launcher.run_directory(&record.id).join("health.json"),
+            path: self.engine.inner.launcher.run_directory(&record.id).join("health.json"),
             start: record.starts,
         };
         let initial = verdict.read().unwrap_or_else(HealthState::starting_now);
@@ -46,13 +47,14 @@ impl Engine {
                 let before = data.health.replace(state.clone());
                 if before.is_none_or(|before| before.health != state.health) {
                     // The exit takes the same lock, so its event comes after this one.
-                    engine.tell_of(&id, EventKind::Health(state.health), subject);
+                    engine.emitter().emit_for(&id, EventKind::Health(state.health), subject);
                 }
                 drop(data);
                 verdict.write(&state);
             }
         };
-        let prober = Prober::start(self.inner.launcher.clone(), record, pid, running_for, initial.clone(), reporter);
+        let prober =
+            Prober::start(self.engine.inner.launcher.clone(), record, pid, running_for, initial.clone(), reporter);
         {
             let mut data = locked(&slot.data);
             data.health = prober.is_some().then_some(initial);
@@ -70,24 +72,24 @@ impl Engine {
                     tracing::debug!(%error, "could not reap a shim");
                 }
             });
-            engine.finish(&slot).await;
+            engine.supervisor().finish(&slot).await;
             // The shim has responded or died; wait for it to exit.
             let _ = reaper.await;
         });
     }
 
-    pub(super) async fn finish(&self, slot: &Arc<Slot>) {
+    pub(super) async fn finish(self, slot: &Arc<Slot>) {
         let _turn = slot.turn.lock().await;
         let record = slot.record();
-        let exit = self.inner.launcher.records.exit(&record.id, record.starts);
+        let exit = self.engine.inner.launcher.records.exit(&record.id, record.starts);
         if exit.is_none() {
             // The shim died without a record, so kill the container rather than leave it unsupervised.
             cgroup::kill_all(&record.cgroups);
         }
         let status = exit.map_or_else(|| Record::unknown_end(now()), |exit| crate::container::exit_status(&exit));
-        self.inner.metrics.exits.inc();
+        self.engine.inner.metrics.exits.inc();
         if status.oom {
-            self.inner.metrics.out_of_memory.inc();
+            self.engine.inner.metrics.out_of_memory.inc();
         }
         {
             let mut data = locked(&slot.data);
@@ -97,24 +99,24 @@ impl Engine {
         }
         crash_point!("end.noticed");
         // Do this before the exit is visible, so that a polling client does not mistake it for the final exit.
-        self.restart_by_policy(slot, &status);
+        self.engine.restart_by_policy(slot, &status);
         // Publish the exit before the slower cleanup. A new start waits for the lock.
         self.record_end(slot, status).await;
-        self.tell_surroundings(&record, false);
+        self.engine.emitter().network_changes(&record, false);
         crash_point!("end.recorded");
-        let failures = self.inner.launcher.clear(&record.id, &record.cgroups).await;
+        let failures = self.engine.inner.launcher.clear(&record.id, &record.cgroups).await;
         report(&record.id, &failures);
         crash_point!("end.cleared");
         self.remove_if_asked(slot);
     }
 
     /// Removes an auto-remove container as soon as its lock is released.
-    pub(super) fn remove_if_asked(&self, slot: &Slot) {
+    pub(super) fn remove_if_asked(self, slot: &Slot) {
         let record = slot.record();
         if !record.config.auto_remove {
             return;
         }
-        let (engine, id, restarts) = (self.clone(), record.id.clone(), Arc::clone(&slot.restarts));
+        let (engine, id, restarts) = (self.engine.clone(), record.id.clone(), Arc::clone(&slot.restarts));
         tokio::spawn(async move {
             let _no_restart = restarts.write().await;
             let options = RemoveOptions { force: false, volumes: true };
@@ -128,18 +130,18 @@ impl Engine {
         });
     }
 
-    pub(super) async fn record_end(&self, slot: &Slot, status: ExitStatus) {
+    pub(super) async fn record_end(self, slot: &Slot, status: ExitStatus) {
         let record = Record { state: RecordedState::Exited(status.clone()), ..(*slot.record()).clone() };
         let id = record.id.clone();
         locked(&slot.data).record = Arc::new(record.clone());
         for volume in crate::container::volumes(&id, &record.config, &record.image) {
-            self.volumes().note_use(&volume.name);
+            self.engine.volumes().note_use(&volume.name);
         }
         let subject = subject_of(&record);
         slot.set_and_tell(ContainerState::Exited(status.clone()), || {
-            self.tell_of(&id, EventKind::Exited(status), subject);
+            self.engine.emitter().emit_for(&id, EventKind::Exited(status), subject);
         });
-        if let Err(error) = self.save(&record).await {
+        if let Err(error) = self.engine.save(&record).await {
             // The next engine reads the shim's record instead.
             tracing::warn!(container = %id, error = stack_faults::full_text(&error), "could not record the exit");
         }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::Engine;
+use super::Emitter;
 use crate::container::{ContainerId, EventKind, EventSubject, Record};
 use crate::events::{Happening, NetworkEvent, Pruned, VolumeEvent};
 
@@ -14,23 +14,23 @@ pub(super) fn subject_of(record: &Record) -> EventSubject {
     EventSubject { name, image: record.config.image.clone(), labels }
 }
 
-impl Engine {
+impl Emitter<'_> {
     /// Publishes the event for a listing of a container's processes.
-    pub fn tell_top(&self, id: &ContainerId) {
-        self.tell(id, EventKind::Top);
+    pub fn top(self, id: &ContainerId) {
+        self.emit(id, EventKind::Top);
     }
 
-    pub(super) fn tell(&self, id: &ContainerId, kind: EventKind) {
-        let subject = self.slot(id).map(|slot| subject_of(&slot.record())).unwrap_or_default();
-        self.tell_of(id, kind, subject);
+    pub(super) fn emit(self, id: &ContainerId, kind: EventKind) {
+        let subject = self.engine.slot(id).map(|slot| subject_of(&slot.record())).unwrap_or_default();
+        self.emit_for(id, kind, subject);
     }
 
-    pub(super) fn tell_of(&self, id: &ContainerId, kind: EventKind, subject: EventSubject) {
-        self.inner.events.tell(Happening::Container { id: id.clone(), kind, subject: Arc::new(subject) });
+    pub(super) fn emit_for(self, id: &ContainerId, kind: EventKind, subject: EventSubject) {
+        self.engine.inner.events.tell(Happening::Container { id: id.clone(), kind, subject: Arc::new(subject) });
     }
 
     /// Emits the volume mount and network connect events of a starting container, or their opposites.
-    pub(super) fn tell_surroundings(&self, record: &Record, begins: bool) {
+    pub(super) fn network_changes(self, record: &Record, begins: bool) {
         let id = &record.id;
         for volume in crate::container::volumes(id, &record.config, &record.image) {
             let read_only = record.config.mounts.iter().any(|mount| mount.target == volume.target && mount.read_only);
@@ -39,29 +39,29 @@ impl Engine {
             } else {
                 VolumeEvent::Unmounted { container: id.clone() }
             };
-            self.inner.events.tell(Happening::Volume { name: volume.name, kind });
+            self.engine.inner.events.tell(Happening::Volume { name: volume.name, kind });
         }
-        for endpoint in self.networks().attachment(id.as_str()).unwrap_or_default().endpoints {
-            self.tell_network(&endpoint.network, false, id, begins);
+        for endpoint in self.engine.networks().attachment(id.as_str()).unwrap_or_default().endpoints {
+            self.network(&endpoint.network, false, id, begins);
         }
     }
 
     /// Emits a network connect or disconnect event. `between` marks an overlay network, since a local one may have the
     /// same name.
-    pub(super) fn tell_network(&self, name: &str, between: bool, container: &ContainerId, begins: bool) {
+    pub(super) fn network(self, name: &str, between: bool, container: &ContainerId, begins: bool) {
         let (id, driver) = if between {
             (String::new(), "overlay")
         } else {
-            self.networks().id_and_driver(name).unwrap_or_else(|| (String::new(), "bridge"))
+            self.engine.networks().id_and_driver(name).unwrap_or_else(|| (String::new(), "bridge"))
         };
         let container = container.clone();
         let kind =
             if begins { NetworkEvent::Connected { container } } else { NetworkEvent::Disconnected { container } };
-        self.inner.events.tell(Happening::Network { id, name: name.to_owned(), driver, kind });
+        self.engine.inner.events.tell(Happening::Network { id, name: name.to_owned(), driver, kind });
     }
 
     /// Emits a prune event on behalf of the caller that did the pruning.
-    pub fn tell_pruned(&self, of: Pruned, freed_bytes: u64) {
-        self.inner.events.tell(Happening::Pruned { of, freed_bytes });
+    pub fn pruned(self, of: Pruned, freed_bytes: u64) {
+        self.engine.inner.events.tell(Happening::Pruned { of, freed_bytes });
     }
 }

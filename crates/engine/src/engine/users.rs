@@ -4,28 +4,28 @@ use std::fs;
 
 use stack_shim::launch::{Joined, Peer, Users};
 
-use super::Engine;
+use super::Isolation;
 use crate::container::{
     ContainerConfig, ContainerId, NamespaceMode, NetworkMode, Record, SpecError, UserNamespaceMode, UserNamespaces,
     UsersError, check_users, is_user_namespace_wanted, joins_others,
 };
 
-impl Engine {
+impl<'a> Isolation<'a> {
     /// This host's user namespace settings.
     #[must_use]
-    pub fn user_namespaces(&self) -> UserNamespaces {
-        self.inner.launcher.confining.users
+    pub fn user_namespaces(self) -> UserNamespaces {
+        self.engine.inner.launcher.confining.users
     }
 
     /// Why this host does not support user namespaces, if it does not.
     #[must_use]
-    pub fn user_namespaces_refusal(&self) -> Option<&str> {
-        self.inner.launcher.confining.users_refusal.as_deref()
+    pub fn user_namespaces_error(self) -> Option<&'a str> {
+        self.engine.inner.launcher.confining.users_refusal.as_deref()
     }
 
     /// Rejects settings that are incompatible with a container's user namespace. For a container that joins others,
     /// that is only known at start.
-    pub(super) fn check_users(&self, config: &ContainerConfig) -> Result<(), SpecError> {
+    pub(super) fn check_users(self, config: &ContainerConfig) -> Result<(), SpecError> {
         let is_open = joins_others(config) && config.user_namespace != UserNamespaceMode::Private;
         if is_open || !is_user_namespace_wanted(config, self.user_namespaces()) {
             return Ok(());
@@ -34,7 +34,7 @@ impl Engine {
     }
 
     /// The user namespace of a starting container: that of the containers it joins, or its own.
-    pub(super) fn users_of(&self, record: &Record, joined: &Joined) -> Result<Option<Users>, UsersError> {
+    pub(super) fn users_of(self, record: &Record, joined: &Joined) -> Result<Option<Users>, UsersError> {
         let config = &record.config;
         let mut others = self.others(config, joined).into_iter();
         let users = match others.next() {
@@ -46,7 +46,7 @@ impl Engine {
                 if let Some((second, _)) = others.find(|(_, second)| namespace(*second) != namespace(peer)) {
                     return Err(UsersError::JoinsTwo { one: other, other: second });
                 }
-                let ids = self.slot(&other).and_then(|slot| slot.record().users);
+                let ids = self.engine.slot(&other).and_then(|slot| slot.record().users);
                 match (ids, config.user_namespace) {
                     (None, UserNamespaceMode::Private) => return Err(UsersError::JoinsHost { other }),
                     (Some(_), UserNamespaceMode::Host) => return Err(UsersError::JoinsPrivate { other }),
@@ -54,14 +54,14 @@ impl Engine {
                 }
             }
         };
-        match &self.inner.launcher.confining.users_refusal {
+        match &self.engine.inner.launcher.confining.users_refusal {
             Some(reason) if users.is_some() => Err(UsersError::Unsupported { reason: reason.clone() }),
             Some(_) | None => Ok(users),
         }
     }
 
     /// The containers whose namespaces a container joins.
-    fn others(&self, config: &ContainerConfig, joined: &Joined) -> Vec<(ContainerId, Peer)> {
+    fn others(self, config: &ContainerConfig, joined: &Joined) -> Vec<(ContainerId, Peer)> {
         let of_mode = |mode: &NamespaceMode| match mode {
             NamespaceMode::Container(other) => Some(other.clone()),
             NamespaceMode::Private | NamespaceMode::Host => None,

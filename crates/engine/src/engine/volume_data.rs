@@ -11,6 +11,7 @@ use tokio::io::AsyncRead;
 use tokio_util::sync::CancellationToken;
 
 use super::Engine;
+use super::VolumeData;
 use crate::container::{ContainerId, ContainerState, volumes};
 use crate::copying::{ArchiveStream, PieceWriter, outgoing};
 use crate::volume::{AloneClaim, Origin, ReadClaim, VolumeDataError, VolumeError, write_archive};
@@ -98,10 +99,10 @@ impl PausedVolumes {
     /// # Errors
     /// Fails if a container using the volumes may have run since the pause.
     pub async fn resume(mut self) -> Result<(), VolumeDataError> {
-        let is_intact = self.held.iter().all(|id| self.engine.is_paused(id))
+        let is_intact = self.held.iter().all(|id| self.engine.volume_data().is_paused(id))
             && !self.claims.iter().any(|claim| claim.ended.is_cancelled());
         while let Some(id) = self.held.pop() {
-            self.engine.let_go(&id).await;
+            self.engine.volume_data().resume_after_reader(&id).await;
         }
         if is_intact { Ok(()) } else { Err(VolumeDataError::Resumed) }
     }
@@ -111,32 +112,32 @@ impl Drop for PausedVolumes {
     fn drop(&mut self) {
         for id in self.held.drain(..) {
             let engine = self.engine.clone();
-            tokio::spawn(async move { engine.let_go(&id).await });
+            tokio::spawn(async move { engine.volume_data().resume_after_reader(&id).await });
         }
     }
 }
 
-impl Engine {
+impl VolumeData<'_> {
     /// The running or starting containers that use a volume.
-    fn running_with(&self, name: &str) -> Vec<ContainerId> {
+    fn running_with(self, name: &str) -> Vec<ContainerId> {
         let runs = |state: &ContainerState| matches!(state, ContainerState::Starting | ContainerState::Running { .. });
         let has_it = |id: &ContainerId| {
-            let record = self.slot(id).map(|slot| slot.record());
+            let record = self.engine.slot(id).map(|slot| slot.record());
             record.is_some_and(|record| volumes(id, &record.config, &record.image).iter().any(|own| own.name == name))
         };
-        let all = self.list().into_iter().filter(|container| runs(&container.state));
+        let all = self.engine.list().into_iter().filter(|container| runs(&container.state));
         all.map(|container| container.id).filter(has_it).collect()
     }
 
-    fn check_stopped(&self, name: &str) -> Result<(), VolumeDataError> {
+    fn check_stopped(self, name: &str) -> Result<(), VolumeDataError> {
         let Some(id) = self.running_with(name).into_iter().next() else { return Ok(()) };
-        let container = self.inspect(&id).map_or_else(|| id.to_string(), |container| container.name);
+        let container = self.engine.inspect(&id).map_or_else(|| id.to_string(), |container| container.name);
         Err(VolumeDataError::InUse { name: name.to_owned(), container })
     }
 
     /// Whether a running or starting container uses a volume.
     #[must_use]
-    pub fn is_volume_running(&self, name: &str) -> bool {
+    pub fn is_volume_running(self, name: &str) -> bool {
         !self.running_with(name).is_empty()
     }
 
@@ -144,8 +145,8 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if one is running, or the data is being read or replaced.
-    pub fn lock_volume(&self, name: &str) -> Result<AloneClaim, VolumeDataError> {
-        let claim = self.volumes().claim_alone(name).ok_or_else(|| busy(name))?;
+    pub fn lock_volume(self, name: &str) -> Result<AloneClaim, VolumeDataError> {
+        let claim = self.engine.volumes().claim_alone(name).ok_or_else(|| busy(name))?;
         self.check_stopped(name).map(|()| claim)
     }
 
@@ -153,21 +154,21 @@ impl Engine {
     ///
     /// # Errors
     /// Fails if it is missing or in use, or on an I/O error.
-    pub fn set_volume_aside(&self, name: &str) -> Result<(), VolumeDataError> {
+    pub fn set_volume_aside(self, name: &str) -> Result<(), VolumeDataError> {
         let _claim = self.lock_volume(name)?;
-        self.volumes().inspect_local(name).and_then(|_| self.volumes().set_aside(name))
+        self.engine.volumes().inspect_local(name).and_then(|_| self.engine.volumes().set_aside(name))
     }
 
     /// Pauses the running containers of some volumes. Not cancel-safe.
     ///
     /// # Errors
     /// Fails if a volume's data is being replaced or a container cannot be paused.
-    pub async fn pause_volumes(&self, names: &[String]) -> Result<PausedVolumes, VolumeDataError> {
-        let claims = names.iter().map(|name| self.volumes().claim_read(name).ok_or_else(|| busy(name)));
+    pub async fn pause_volumes(self, names: &[String]) -> Result<PausedVolumes, VolumeDataError> {
+        let claims = names.iter().map(|name| self.engine.volumes().claim_read(name).ok_or_else(|| busy(name)));
         let mut paused =
-            PausedVolumes { engine: self.clone(), held: Vec::new(), claims: claims.collect::<Result<_, _>>()? };
+            PausedVolumes { engine: self.engine.clone(), held: Vec::new(), claims: claims.collect::<Result<_, _>>()? };
         for id in names.iter().flat_map(|name| self.running_with(name)) {
-            if self.hold_still(&id).await.map_err(|error| VolumeDataError::Pause(Box::new(error)))? {
+            if self.pause_for_reader(&id).await.map_err(|error| VolumeDataError::Pause(Box::new(error)))? {
                 paused.held.push(id);
             }
         }
@@ -193,14 +194,14 @@ impl Engine {
     /// Fails if the volume is missing, its data is not on this host, or a container is running or cannot be paused.
     /// Later errors abort the stream.
     pub async fn archive_volume(
-        &self,
+        self,
         name: &str,
         consistency: Consistency,
         form: Form,
     ) -> Result<ArchiveStream, VolumeDataError> {
         // Use a separate task, so that a disconnecting client does not leave containers paused.
-        let (engine, name) = (self.clone(), name.to_owned());
-        let task = tokio::spawn(async move { engine.begin_archive(name, consistency, form).await });
+        let (engine, name) = (self.engine.clone(), name.to_owned());
+        let task = tokio::spawn(async move { engine.volume_data().begin_archive(name, consistency, form).await });
         task.await.unwrap_or(Err(VolumeDataError::Interrupted))
     }
 
@@ -215,7 +216,7 @@ impl Engine {
             Consistency::Paused => (Some(self.pause_volumes(std::slice::from_ref(&name)).await?), None),
             Consistency::Alone => (None, Some(self.lock_volume(&name)?)),
         };
-        let (id, data) = (self.volumes().inspect_local(&name)?.id(), self.volumes().data(&name)?);
+        let (id, data) = (self.engine.volumes().inspect_local(&name)?.id(), self.engine.volumes().data(&name)?);
         let claim = paused.as_ref().and_then(|paused| paused.claims.first());
         let cancelled = claim.map(|claim| claim.ended.clone()).unwrap_or_default();
         let (writer, stream) = outgoing(cancelled.clone());
@@ -247,7 +248,7 @@ impl Engine {
     /// # Errors
     /// Fails if it is corrupt or truncated.
     pub async fn verify_archive(
-        &self,
+        self,
         archive: &mut (impl AsyncRead + Send + Unpin),
     ) -> Result<(u64, bool), VolumeDataError> {
         let (writer, reader) = channel();
@@ -266,7 +267,7 @@ impl Engine {
     /// # Errors
     /// Fails if a container is running with the volume or the archive is corrupt. The old data is then unchanged.
     pub async fn restore_volume(
-        &self,
+        self,
         name: &str,
         labels: BTreeMap<String, String>,
         (generation, origin): (u64, Origin),
@@ -274,14 +275,14 @@ impl Engine {
     ) -> Result<Option<String>, VolumeDataError> {
         let only_own = origin == Origin::Move;
         let check = {
-            let (engine, name) = (self.clone(), name.to_owned());
+            let (engine, name) = (self.engine.clone(), name.to_owned());
             move || match engine.volumes().inspect_local(&name) {
                 Ok(volume) if only_own && volume.generation != generation => {
                     Err(VolumeDataError::Taken { name: name.clone() })
                 }
                 // An earlier attempt completed, and its tasks may have written since.
                 Ok(_) if only_own => Ok(true),
-                Ok(_) => engine.check_stopped(&name).map(|()| false),
+                Ok(_) => engine.volume_data().check_stopped(&name).map(|()| false),
                 Err(VolumeDataError::Volume(VolumeError::Missing { .. })) => Ok(false),
                 Err(error) => Err(error),
             }
@@ -290,7 +291,7 @@ impl Engine {
             return Ok(None);
         }
         let (writer, reader) = channel();
-        let (engine, volume) = (self.clone(), name.to_owned());
+        let (engine, volume) = (self.engine.clone(), name.to_owned());
         let work = move || {
             let arrival = engine.volumes().receive(&volume, reader)?;
             let _alone = engine.volumes().claim_alone(&volume).ok_or_else(|| busy(&volume))?;

@@ -45,12 +45,12 @@ fn engine_to_be_killed() {
                 output: true,
                 ..ExecConfig::default()
             };
-            let id = engine.exec_create(&talker, config).await.unwrap();
-            engine.exec_start(&id, None, None).await.unwrap();
+            let id = engine.execs().create(&talker, config).await.unwrap();
+            engine.execs().start(&id, None, None).await.unwrap();
             std::fs::write(Path::new(&place).join(name), id.as_str()).unwrap();
         }
         let waiting = ExecConfig { arguments: vec!["true".to_owned()], ..ExecConfig::default() };
-        let id = engine.exec_create(&talker, waiting).await.unwrap();
+        let id = engine.execs().create(&talker, waiting).await.unwrap();
         std::fs::write(Path::new(&place).join("unstarted"), id.as_str()).unwrap();
         std::fs::write(Path::new(&place).join("ready"), "").unwrap();
         std::future::pending::<()>().await;
@@ -127,15 +127,15 @@ fn containers_survive_a_killed_engine_and_are_adopted_by_the_next() {
         assert!(Path::new(&format!("/proc/{pid}")).exists());
         // One exec has a known exit code, another is still running, and a created one can be started.
         let parsed = |name: &str| exec(name).parse::<ExecId>().unwrap();
-        assert_eq!(adopted.exec_wait(&parsed("ended")).await.unwrap(), Some(7));
-        let lasting = adopted.exec_inspect(&parsed("lasting")).unwrap();
+        assert_eq!(adopted.execs().wait(&parsed("ended")).await.unwrap(), Some(7));
+        let lasting = adopted.execs().inspect(&parsed("lasting")).unwrap();
         let ExecState::Running { pid: command } = lasting.state else { panic!("{:?}", lasting.state) };
         assert!(Path::new(&format!("/proc/{command}")).exists());
-        adopted.exec_start(&parsed("unstarted"), None, None).await.unwrap();
-        assert_eq!(adopted.exec_wait(&parsed("unstarted")).await.unwrap(), Some(0));
+        adopted.execs().start(&parsed("unstarted"), None, None).await.unwrap();
+        assert_eq!(adopted.execs().wait(&parsed("unstarted")).await.unwrap(), Some(0));
         // A client that attaches now receives new output.
         let wanted = Attach { output: true, ..Attach::default() };
-        let mut attached = adopted.attach(&id("talker"), wanted).await.unwrap();
+        let mut attached = adopted.streams().attach(&id("talker"), wanted).await.unwrap();
         assert!(attached.output.next().await.unwrap().unwrap().bytes.starts_with(b"number "));
         until("the passing one is removed", || adopted.inspect(&id("passing")).is_none()).await;
         assert!(adopted.inspect(&id("staying")).is_some());

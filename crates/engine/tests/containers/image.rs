@@ -102,7 +102,7 @@ fn image_layers_behave_like_one_file_system() {
         fs::create_dir(at("opt")).unwrap();
         let (sender, changes) = std::sync::mpsc::channel();
         let tell = move |path: &Path, _| sender.send(path.to_owned()).map_err(std::io::Error::other);
-        engine.differences(&id, tell).await.unwrap().unwrap();
+        engine.files().differences(&id, tell).await.unwrap().unwrap();
         assert!(changes.try_iter().any(|path| path == Path::new("/opt/old")));
         engine.remove(&id, RemoveOptions { force: true, volumes: true }).await.unwrap();
     });

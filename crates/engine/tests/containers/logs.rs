@@ -121,7 +121,7 @@ fn log_forwarding_survives_engine_restart_and_container_exit() {
         );
         assert_eq!(engine.inspect(&id).unwrap().notes.len(), 1);
         // A manual start reports the error; its policy or the cluster would start it anyway.
-        let refused = engine.reach_log_endpoint(&id).await.unwrap_err();
+        let refused = engine.log_forwarding().check_endpoint(&id).await.unwrap_err();
         assert!(matches!(refused, StartError::Logging { .. }));
         let text = refused.full_text();
         assert!(text.starts_with("failed to initialize logging driver: dial unix://"), "{text}");
@@ -150,8 +150,8 @@ fn log_reserved_for_forwarding_is_not_readable() {
         let records: Vec<_> = host.engine.logs(&id, LogQuery::default()).collect().await;
         let text = records[0].as_ref().unwrap_err().to_string();
         assert!(records.len() == 1 && text.contains("cache-disabled"), "{text}");
-        assert_eq!(host.engine.log_details(&id), [("team".to_owned(), "blue".to_owned())].into());
+        assert_eq!(host.engine.log_forwarding().details(&id), [("team".to_owned(), "blue".to_owned())].into());
         // Datagrams need no listener.
-        host.engine.reach_log_endpoint(&id).await.unwrap();
+        host.engine.log_forwarding().check_endpoint(&id).await.unwrap();
     });
 }

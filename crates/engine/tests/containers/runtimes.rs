@@ -100,10 +100,10 @@ fn terminals_and_detached_commands() {
             let line = if tty { "test -t 0 && touch /terminal && exit 6" } else { "touch /plain; exit 6" };
             let config =
                 ExecConfig { arguments: ["sh", "-c", line].map(str::to_owned).to_vec(), tty, ..ExecConfig::default() };
-            let exec = host.engine.exec_create(&id, config).await.unwrap();
-            host.engine.exec_start(&exec, None, None).await.unwrap();
-            assert_eq!(host.engine.exec_wait(&exec).await.unwrap(), Some(6), "{tty}");
-            assert_eq!(host.engine.exec_inspect(&exec).unwrap().state, ExecState::Ended { code: Some(6) });
+            let exec = host.engine.execs().create(&id, config).await.unwrap();
+            host.engine.execs().start(&exec, None, None).await.unwrap();
+            assert_eq!(host.engine.execs().wait(&exec).await.unwrap(), Some(6), "{tty}");
+            assert_eq!(host.engine.execs().inspect(&exec).unwrap().state, ExecState::Ended { code: Some(6) });
         }
         let outcome = host.engine.exec(&id, command("ls -d /terminal /plain")).await.unwrap();
         assert_eq!(outcome.stdout, b"/plain\n/terminal\n");

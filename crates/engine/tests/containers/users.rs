@@ -135,7 +135,7 @@ fn container_root_is_unprivileged_on_the_host_and_file_owners_are_unshifted() {
         assert!(code != Some(0) && output.starts_with("33\nUid:\t33"), "{output}");
         // The same files without a user namespace.
         host.engine.stop(&id, Some(std::time::Duration::ZERO)).await.unwrap();
-        let stat = host.engine.stat_path(&id, "/made").await.unwrap();
+        let stat = host.engine.files().stat_path(&id, "/made").await.unwrap();
         assert_eq!(stat.size, 0);
     });
 }
@@ -410,7 +410,7 @@ fn a_container_keeps_its_users_when_another_engine_with_another_default_takes_ov
         let (mapped, plain): (ContainerId, ContainerId) = ("mapped".parse().unwrap(), "plain".parse().unwrap());
         assert!(status(pid(&engine, &mapped), "Uid").starts_with("1000000 "));
         assert!(status(pid(&engine, &plain), "Uid").starts_with("0 "));
-        assert_eq!(engine.stat_path(&mapped, "/file").await.unwrap().size, 6);
+        assert_eq!(engine.files().stat_path(&mapped, "/file").await.unwrap().size, 6);
         let (code, output) = exec(&engine, &mapped, command("id -u; head -1 /proc/self/uid_map; touch /go")).await;
         assert!(code == Some(0) && output.contains("1000000"), "{output}");
         assert_eq!(engine.wait(&mapped).await.unwrap().code, 42);
@@ -430,7 +430,7 @@ fn engine_default_applies_unless_the_container_overrides_it() {
         let place = host.root.join("other");
         fs::create_dir(&place).unwrap();
         let engine = crate::support::open(&place, settings(&place, &host.cgroup, true)).await;
-        assert_eq!(engine.user_namespaces_refusal(), None);
+        assert_eq!(engine.isolation().user_namespaces_error(), None);
         let plain = ContainerConfig { user_namespace: UserNamespaceMode::Host, ..shell("exec sleep 1000") };
         for (name, config, root) in [("on-mapped", shell("exec sleep 1000"), "1000000 "), ("on-plain", plain, "0 ")] {
             let id = engine.create(Some(name.parse().unwrap()), config).await.unwrap();
